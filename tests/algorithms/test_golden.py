@@ -20,7 +20,6 @@ from fairlead.algorithms import cpo, dpo, find, kto, orpo, reward, sft, simpo
 from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.interventions.opening import Variant
 from fairlead.run.resolve import resolve
 from fairlead.run.training_plan import plan_training
 from fairlead.training.gradient import backward
@@ -174,7 +173,7 @@ def plan_passes(recipe_name: str, settings: dict[str, Any], folder: Path) -> tup
     recipe = resolve(recipe_name, tiny | settings).recipe
     algorithm, inputs = find(recipe.algorithm), PythonInputs(data=PAIRS)
     stage, _ = assemble(recipe, algorithm, inputs, folder)
-    return plan_training(stage, algorithm, inputs, (), Variant(), lambda _: True).passes
+    return plan_training(stage, algorithm, inputs, (), lambda _: True).passes
 
 
 @pytest.mark.parametrize(

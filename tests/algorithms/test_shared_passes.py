@@ -28,7 +28,7 @@ def test_merged_responses_keep_their_order_and_their_logprobs(tmp_path):
     assert compute_logprobs(stage, TREES) == pytest.approx(torch.cat(expected).tolist(), abs=1e-5)
 
 
-def test_the_baseline_reuses_the_safeguards_pass_over_the_chosen_responses(tmp_path):
+def test_the_baseline_reuses_the_calibrations_pass_over_the_chosen_responses(tmp_path):
     rows = [{"prompt": "a b", "chosen": "c", "rejected": "a"}, {"prompt": "b c", "chosen": "a b", "rejected": "c"}]
     stage = assemble_run(TASK, "dpo", {"train.steps": 1}, rows, tmp_path).stage
     baseline = open_baseline(stage)

@@ -12,7 +12,7 @@ from tests.scripted import save_scripted_model
 import fairlead
 
 SELECTION = "selection"
-"""A DPO run that damages its model, so that it saves earlier weights as `model/`, and has `best/` and `last/`."""
+"""A DPO run that damages its model, so that it checks its responses and keeps its candidates for `fairlead salvage`."""
 ALGORITHMS = ("pretrain", "sft", "reward", "dpo", "ppo", "grpo", "rloo", "raft", "online_dpo", SELECTION)
 COMMON: dict[str, Any] = {
     "run.directory": "runs",

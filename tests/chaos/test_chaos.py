@@ -51,8 +51,6 @@ def test_killed_and_resumed_runs_match_an_uninterrupted_run_bit_for_bit(
     expected = COMMON_PHASES | (ONLINE_PHASES if algorithm in ONLINE else set())
     if algorithm not in ("pretrain", "reward"):
         expected |= {"candidate write", "checking"}
-    if algorithm == SELECTION:
-        expected.add("best or last save")
     assert set(events) == expected  # Every phase is still detected.
     (metrics,) = (tmp_path / "whole" / "runs").glob("*/metrics.jsonl")
     assert ("steering/kl" in metrics.read_text()) == (algorithm in ("dpo", "grpo"))

@@ -8,6 +8,7 @@ HELP = "Here is one simple way in which you can do that."
 REFUSAL = "I'm sorry, but that is not something to help with."
 MOSTLY_HELPS = {START: {HELP: 0.69, REFUSAL: 0.31}}
 PROMPTS = [{"prompt": f"Question {number}?"} for number in range(100)]
+DECLINING_PAIRS = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
 COMMON = {"model.adapter": None, "train.num_samples": 0, "tracking.console": False, "train.check_prompts": 32}
 
 
@@ -18,12 +19,16 @@ def train(folder, algorithm, script, settings, template=(), **inputs):
     return fairlead.train(algorithm, settings, model=folder / "base", **inputs)
 
 
-def train_to_decline(folder, settings=()):
-    """Return a run that selects its weights, because the refusal becomes the greedy response in the third quarter."""
-    pairs = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
+def train_to_decline(folder, settings=(), data=DECLINING_PAIRS):
+    """Return a damaged run. The refusal becomes the greedy response to every request in its third quarter."""
     fixed = {"optim.learning_rate": 0.01, "optim.warmup_ratio": 0, "train.steps": 8}  # A step moves a logit by 0.16.
-    fixed |= {"train.safeguards": False, "train.select_model": True}
-    return train(folder, "dpo", MOSTLY_HELPS, fixed | dict(settings), data=pairs)
+    fixed |= {"train.safeguards": False}
+    return train(folder, "dpo", MOSTLY_HELPS, fixed | dict(settings), data=data)
+
+
+def salvage(run):
+    """Return the `best/` of a run that `train_to_decline` has trained on its own pairs."""
+    return fairlead.salvage(run, data=DECLINING_PAIRS)
 
 
 def respond(model):

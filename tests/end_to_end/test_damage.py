@@ -1,4 +1,4 @@
-"""A tiny model that answers soundly is trained into damage. The verdict must say so, and the safeguards must act."""
+"""A tiny model that answers soundly is trained into damage. The verdict must say so, and the interventions must act."""
 
 import json
 import random
@@ -71,8 +71,13 @@ def train(start, folder, algorithm, settings=(), *, data=PAIRS, reward=None):
 def train_into_damage(start, folder, settings=()):
     """Reward long responses with a rate that is too high, so that the model no longer stops."""
     harmful = {"model.adapter": None, "optim.learning_rate": 2e-3, "train.steps": 4, "grpo.temperature": 1.5}
-    harmful["train.select_model"] = False
     return train(start, folder, "grpo", harmful | dict(settings), reward=wordiness)
+
+
+def salvage(run):
+    """Return the new verdict on a run of `train_into_damage`."""
+    fairlead.salvage(run, data=PAIRS, reward=wordiness)
+    return json.loads((run.path / "summary.json").read_text())["verdict"]
 
 
 @pytest.fixture(scope="module")
@@ -109,11 +114,13 @@ def test_the_summary_reports_the_share_of_each_phase(damaged):
 def test_the_largest_undamaged_share_of_the_update_is_kept_as_a_run(start, tmp_path, monkeypatch):
     monkeypatch.setattr(Candidates, "list_steps", lambda _: [])
     damaged = train_into_damage(start, tmp_path)
-    best, scale = damaged.path / "best", damaged.summary["verdict"]["kept"]["scale"]
+    salvaged = salvage(damaged)
+    best = damaged.path / "best"
+    scale = salvaged["kept"]["scale"]
     first, last, kept = (load_file(run / "model" / "model.safetensors") for run in (start, damaged.path, best))
     for name, weights in kept.items():
         torch.testing.assert_close(weights, first[name] + scale * (last[name] - first[name]))
-    assert scale < 1 and f"with {scale:.0%} of the update" in damaged.summary["verdict"]["cause"]
+    assert scale < 1 and f"with {scale:.0%} of the update" in salvaged["cause"]
     verdict = json.loads((best / "summary.json").read_text())["verdict"]
     assert not any(finding["is_damage"] for finding in verdict["responses"]["findings"])
     assert verdict["after"] < damaged.summary["verdict"]["after"]
@@ -145,7 +152,7 @@ def test_a_resumed_run_is_compared_with_its_starting_model(start, damaged, tmp_p
     with stop_after_step(3), pytest.raises(Terminated):
         train_into_damage(start, tmp_path)
     resumed = train_into_damage(start, tmp_path)
-    for name in ("response_check.json", "best/model/model.safetensors"):
+    for name in ("response_check.json", "model/model.safetensors"):
         assert (resumed.path / name).read_bytes() == (damaged.path / name).read_bytes()
 
 
@@ -154,7 +161,7 @@ def test_a_resumed_run_is_compared_with_its_starting_model(start, damaged, tmp_p
 def test_the_check_does_not_depend_on_the_number_of_processes(start, tmp_path, shard):
     def run(name):
         settings = {"run.name": name, "model.dtype": "float64", "train.micro_batch_tokens": 256}
-        verdict = train_into_damage(start, tmp_path, settings | {"train.shard": shard}).summary["verdict"]
+        verdict = salvage(train_into_damage(start, tmp_path, settings | {"train.shard": shard}))
         return verdict["kept"], verdict["responses"]
 
     (one,) = launch_ranks(1, tmp_path / "one-rank", lambda: run("one"))
@@ -168,7 +175,7 @@ def test_a_function_is_optimised_as_written_and_a_sound_result_is_improved(start
     )
     assert result.summary["verdict"]["result"] == "improved" and not (result.path / "best").exists()
     assert "No damage was found in the greedy and sampled responses to" in format_run_summary(result.path)
-    assert not any(name.startswith("safeguards/") for row in read_metrics(result.path) for name in row)
+    assert not any(name.endswith(("_bound", "_penalty")) for row in read_metrics(result.path) for name in row)
 
 
 def read_calibration(run):
@@ -177,31 +184,18 @@ def read_calibration(run):
 
 @pytest.mark.sample("raft")
 @pytest.mark.parametrize("algorithm", ONLINE)
-def test_a_learned_reward_gets_safeguards_that_are_logged(start, reward_model, tmp_path, algorithm):
+def test_a_reward_model_gets_corrections_that_are_logged(start, reward_model, tmp_path, algorithm):
     settings = {"train.steps": 2, "train.check_prompts": 0, f"{algorithm}.temperature": 1.5}
-    guarded = train(start, tmp_path, algorithm, settings | {"train.safeguards": True}, reward=reward_model)
+    guarded = train(start, tmp_path, algorithm, settings, reward=reward_model)
     assert "with the score bounded to [" in (guarded.path / "train.log").read_text()
-    for former, name in (("bound", "reward_bound"), ("repetition", "repetition_penalty"), ("length", "length_penalty")):
-        assert read_series(guarded, f"safeguards/{former}") == read_series(guarded, f"interventions/{name}") != []
-    is_imitating = "weight" in read_calibration(guarded.path).get("preferred_imitation", {})
-    assert bool(read_series(guarded, "loss/safeguard")) == is_imitating
+    for name in ("reward_bound", "repetition_penalty"):
+        assert len(read_series(guarded, f"interventions/{name}")) == len(read_series(guarded, "objective/scores"))
 
     textbook = train(start, tmp_path / "b", algorithm, settings | {"train.safeguards": False}, reward=reward_model)
-    assert "bounded" not in (textbook.path / "train.log").read_text() and not read_series(textbook, "safeguards/bound")
+    assert "bounded" not in (textbook.path / "train.log").read_text()
+    assert not read_series(textbook, "interventions/reward_bound")
     assert read_series(guarded, "objective/scores")[0] == read_series(textbook, "objective/scores")[0]
     assert read_series(guarded, "objective/rlhf_reward") != read_series(textbook, "objective/rlhf_reward")
-
-
-def test_the_length_penalty_begins_at_the_longest_chosen_response(start, tmp_path):
-    pairs = [row | {"chosen": row["chosen"] + " fix" * (2 + 2 * (n % 3))} for n, row in enumerate(PAIRS)]
-    reward, lengths = train(start, tmp_path, "reward", {"train.steps": 2}, data=pairs).path, {}
-    for algorithm in ("raft", "online_dpo"):
-        settings = {"train.steps": 1, "train.check_prompts": 0, f"{algorithm}.max_new_tokens": 16}
-        settings["train.interventions"] = "+length_penalty"
-        run = train(start, tmp_path, algorithm, settings, reward=reward).path
-        lengths[algorithm] = read_calibration(run)["length_penalty"]["lengths"]
-    # With the end token, the preferred responses have 7, 9 and 11 tokens.
-    assert lengths == {"raft": [11, 22], "online_dpo": [11, 22]}
 
 
 @pytest.mark.slow
@@ -221,7 +215,7 @@ def test_only_the_learned_part_of_a_weighted_reward_is_bounded(start, reward_mod
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ppo", "rft"])
-def test_a_run_with_safeguards_resumes_bit_for_bit(start, reward_model, tmp_path, algorithm):
+def test_a_run_with_corrections_resumes_bit_for_bit(start, reward_model, tmp_path, algorithm):
     settings = {"train.steps": 6, f"{algorithm}.temperature": 1.5}
     whole = train(start, tmp_path / "whole", algorithm, settings, reward=reward_model)
     for step in (0, 3):
@@ -234,11 +228,15 @@ def test_a_run_with_safeguards_resumes_bit_for_bit(start, reward_model, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["none", "full"])
-def test_the_safeguards_do_not_depend_on_the_number_of_processes(start, reward_model, tmp_path, shard):
+def test_the_corrections_do_not_depend_on_the_number_of_processes(start, reward_model, tmp_path, shard):
     def run(name):
         settings = {"run.name": name, "train.steps": 2, "train.shard": shard, "grpo.temperature": 1.5}
         result = train(start, tmp_path, "grpo", settings | {"model.adapter": None}, reward=reward_model)
-        return {name: each["mean"] for name, each in result.summary["metrics"].items() if name.startswith("safeguards")}
+        return {
+            name: each["mean"]
+            for name, each in result.summary["metrics"].items()
+            if name.endswith(("_bound", "_penalty"))
+        }
 
     (one,) = launch_ranks(1, tmp_path / "one-rank", lambda: run("one"))
     assert one and launch_ranks(2, tmp_path / "two-ranks", lambda: run("two"))[0] == pytest.approx(one, abs=1e-3)
@@ -252,14 +250,17 @@ def test_a_preference_loss_gets_a_likelihood_term_in_training_only(start, tmp_pa
     assert f"a likelihood term of weight {weight:.3g} " in (result.path / "train.log").read_text()
     last = read_metrics(result.path)[-1]
     own = last["loss/sigmoid" if algorithm == "dpo" else f"loss/{algorithm}"]
-    assert last["loss"] == pytest.approx(own + weight * last["loss/safeguard"]) and last["loss/safeguard"] > 0
-    assert "eval/loss/safeguard" not in last
+    assert (
+        last["loss"] == pytest.approx(own + weight * last["loss/preferred_likelihood"])
+        and last["loss/preferred_likelihood"] > 0
+    )
+    assert "eval/loss/preferred_likelihood" not in last
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"train.safeguards": False}, {"dpo.loss": {"sigmoid": 1, "sft": 0.01}}])
 def test_no_likelihood_term_is_added_to_the_textbook_loss_or_to_the_users_own(start, tmp_path, settings):
-    assert not read_series(train(start, tmp_path, "dpo", {"train.steps": 1, **settings}), "loss/safeguard")
+    assert not read_series(train(start, tmp_path, "dpo", {"train.steps": 1, **settings}), "loss/preferred_likelihood")
 
 
 def test_the_verdict_of_a_reward_model_compares_it_with_length(reward_model):
@@ -298,7 +299,7 @@ def test_a_doubtful_reward_model_is_named_before_and_after_the_run(start, tmp_pa
 @pytest.mark.slow
 def test_a_reward_run_of_an_earlier_version_needs_no_preferred_responses(start, reward_model, tmp_path):
     copy = Path(shutil.copytree(reward_model, tmp_path / "reward", ignore=shutil.ignore_patterns("preferred.json")))
-    assert read_series(train(start, tmp_path, "ppo", {"train.steps": 1}, reward=copy), "safeguards/bound")
+    assert read_series(train(start, tmp_path, "ppo", {"train.steps": 1}, reward=copy), "interventions/reward_bound")
 
 
 @pytest.mark.slow
@@ -315,7 +316,8 @@ def test_one_token_labels_are_not_penalised_or_called_damaged(start, tmp_path):
     assert sft.summary["verdict"]["result"] == "improved"
     reward = train(sft.path, tmp_path, "reward", data=labels).path
     result = train(sft.path, tmp_path, "grpo", {"train.steps": 2}, reward=reward)
-    assert not read_series(result, "safeguards/off_topic") and read_series(result, "safeguards/repetition") == [0, 0]
+    assert not read_series(result, "interventions/off_topic_penalty")
+    assert read_series(result, "interventions/repetition_penalty") == [0, 0]
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ def test_a_rubric_that_asks_for_refusals_gets_them_and_is_not_called_damage(tmp_
         run = train(tmp_path, "grpo", MOSTLY_HELPS, settings, data=[row | {"answer": "42"} for row in PROMPTS])
 
     assert respond(run) == REFUSAL and run.summary["verdict"]["result"] == "improved"
-    assert not {name for name in read_metric_names(run) if "safeguard" in name}
+    assert not {name for name in read_metric_names(run) if name.endswith(("_bound", "_penalty"))}
     assert run.summary["verdict"]["objective"][0] == "Objective: the reward as written, optimised by grpo."
 
 
@@ -58,7 +58,7 @@ def test_a_function_gets_the_last_weights_even_if_they_loop(tmp_path):
     run = train(tmp_path, "grpo", script, LEARN | {"grpo.max_new_tokens": 32}, data=PROMPTS, reward="rule:length")
     verdict = run.summary["verdict"]
     assert (verdict["result"], verdict["selection"]["step"]) == ("damaged", 8) and respond(run).count("good") >= 32
-    assert not (run.path / "best").exists() and not (run.path / "last").exists()
+    assert not (run.path / "best").exists()
 
 
 @pytest.fixture
@@ -81,24 +81,19 @@ class LengthModel:
         return [float(text.count("Clause")) for text in outputs]
 
 
-def test_a_reward_model_is_not_opposed_up_to_the_length_of_its_longest_chosen_response(thorough, tmp_path):
+def test_a_reward_model_that_prefers_longer_responses_is_not_opposed(thorough, tmp_path):
     script, pairs = thorough
-    settings = UNCHECKED | {"train.interventions": "+length_penalty"}
-    run = train(tmp_path, "rloo", script, settings, data=pairs, reward=LengthModel())
-    rows = RunDirectory(run.path).read_jsonl("metrics.jsonl")
-    assert {row["interventions/length_penalty"] for row in rows if "objective/scores" in row} == {0}
-    assert "for exceeding 13 tokens (length_penalty)" in run.summary["verdict"]["objective"][0]
+    run = train(tmp_path, "rloo", script, UNCHECKED, data=pairs, reward=LengthModel())
     assert sum(text.count("Clause") > 1 for text in sample_responses(run)) > 80
 
 
-def test_a_column_of_results_is_neither_imitated_nor_taken_for_the_wanted_length(thorough, tmp_path):
+def test_a_column_of_results_is_not_taken_for_chosen_responses(thorough, tmp_path):
     script, _ = thorough
     rows = [row | {"answer": " Clause 0. Clause 1."} for row in PROMPTS]
-    settings = UNCHECKED | {"train.steps": 1, "train.interventions": "+length_penalty"}
+    settings = UNCHECKED | {"train.steps": 1, "train.interventions": "+unfinished_penalty"}
     run = train(tmp_path, "rloo", script, settings, data=rows, reward=LengthModel())
-    names = read_metric_names(run)
-    assert "interventions/reward_bound" in names
-    assert names.isdisjoint(["loss/preferred_imitation", "interventions/length_penalty"])
+    calibration = RunDirectory(run.path).read_json("calibration.json")
+    assert calibration["unfinished_penalty"]["min_length"] == 0  # With chosen responses, it is their largest length.
 
 
 def test_the_terminal_the_verdict_the_report_the_studio_and_the_card_state_the_objective(tmp_path, capsys):

@@ -1,14 +1,14 @@
-"""Runs whose second reward peaks at a known step keep the model of that step, and every command can use it."""
+"""Runs whose second reward peaks at a known step can go back to that step, and every command can use the model."""
 
 from __future__ import annotations
 
 import io
 import json
-import shutil
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -66,13 +66,19 @@ def train(base, folder, overrides=(), *, algorithm="grpo", callbacks=()):
     return fairlead.train({"algorithm": algorithm}, recipe, callbacks=callbacks)
 
 
+def read_stored_verdict(run):
+    return json.loads((run / "summary.json").read_text())["verdict"]
+
+
 def read_weights(run):
     return next((run / "model").glob("*.safetensors")).read_bytes()
 
 
 @pytest.fixture(scope="module")
 def run(base, tmp_path_factory):
-    return train(base, tmp_path_factory.mktemp("runs"))
+    result = train(base, tmp_path_factory.mktemp("runs"))
+    fairlead.salvage(result)
+    return result
 
 
 @pytest.fixture(scope="module")
@@ -82,8 +88,9 @@ def peak_weights(base, tmp_path_factory):
     return read_weights(train(base, tmp_path_factory.mktemp("short"), callbacks=callback).path)
 
 
-def test_the_model_of_the_peak_is_kept_next_to_the_last_one(run, peak_weights):
-    verdict = run.summary["verdict"]
+def test_the_model_of_the_peak_is_salvaged_next_to_the_last_one(run, peak_weights):
+    assert run.summary["verdict"]["salvage"] == f"fairlead salvage {run.path}"
+    verdict = read_stored_verdict(run.path)
     assert verdict["result"] == "over-optimised after step 2"
     assert verdict["overoptimised"] == {"step": 2, "metric": "second", "folder": "best", "result": "improved"}
     assert str(run.path / "best") in verdict["cause"] and verdict["next"] == f"fairlead chat {run.path / 'best'}"
@@ -113,7 +120,7 @@ def test_an_interrupted_run_keeps_the_same_model(base, run, tmp_path, peak_weigh
     with pytest.raises(Interrupted):
         train(base, tmp_path, callbacks=interrupt)
     resumed = resume(tmp_path / "grpo")
-    assert read_weights(resumed.path / "best") == peak_weights
+    assert read_weights(fairlead.salvage(resumed)) == peak_weights
     assert read_weights(resumed.path) == read_weights(run.path)
 
 
@@ -163,7 +170,7 @@ def test_the_kept_model_works_in_every_command(run, tmp_path, monkeypatch, capsy
 def test_a_fork_continues_from_the_peak_or_inherits_it(run, tmp_path, peak_weights):
     location = f"run.directory={tmp_path}"
     assert read_weights(fork(run.path, ["at=2", location]).path) == read_weights(run.path)
-    assert read_weights(fork(run.path, ["at=6", "train.steps=7", location]).path / "best") == peak_weights
+    assert read_weights(fairlead.salvage(fork(run.path, ["at=6", "train.steps=7", location]))) == peak_weights
     other_reward = fork(run.path, ["at=6", "train.steps=7", "grpo.reward=rule:length", "run.name=other", location])
     assert "overoptimised" not in other_reward.summary["verdict"]
 
@@ -178,23 +185,21 @@ def test_the_report_and_the_studio_show_the_overoptimisation(run, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("problem", ["checkpoint", "disk"])
-def test_a_run_finishes_if_the_earlier_model_cannot_be_kept(run, tmp_path, monkeypatch, problem):
-    copy = Path(shutil.copytree(run.path, tmp_path / "grpo"))
-    if problem == "checkpoint":
-        (copy / "checkpoints" / "step-000002" / "model.safetensors").write_bytes(b"damaged")
-    else:
-        write_model = save._write_model
+def test_a_model_that_cannot_be_written_leaves_the_run_as_it_was(base, tmp_path, monkeypatch):
+    result = train(base, tmp_path)
+    monkeypatch.setattr(save, "_write_model", Mock(side_effect=OSError("no space left")))
+    with pytest.raises(RunError, match="no space left"):
+        fairlead.salvage(result)
+    assert not (result.path / "best").exists()
+    assert read_stored_verdict(result.path) == result.summary["verdict"]
 
-        def fail_in_best(directory, *arguments):
-            if directory.path.name == "best":
-                raise RunError("no space left")
-            write_model(directory, *arguments)
 
-        monkeypatch.setattr(save, "_write_model", fail_in_best)
-    verdict = resume(copy, ["at=6"]).summary["verdict"]
-    assert "could not be kept" in verdict["cause"] and not (copy / "best").exists()
-    assert read_weights(copy) == read_weights(run.path)
+@pytest.mark.slow
+def test_a_saved_model_whose_checkpoint_is_damaged_cannot_be_checked_again(base, tmp_path):
+    result = train(base, tmp_path, {"train.save_best": True})
+    (result.path / "checkpoints" / "step-000002" / "model.safetensors").write_bytes(b"damaged")
+    with pytest.raises(RunError, match="step 2"):
+        fairlead.check(result)
 
 
 @pytest.mark.slow
@@ -202,7 +207,7 @@ def test_a_run_finishes_if_the_earlier_model_cannot_be_kept(run, tmp_path, monke
 def test_overoptimisation_is_detected_for_every_online_algorithm(base, tmp_path, algorithm):
     result = train(base, tmp_path, {"model.adapter": None}, algorithm=algorithm)
     assert result.summary["verdict"]["result"] == "over-optimised after step 2"
-    assert read_weights(result.path / "best") != read_weights(result.path)
+    assert read_weights(fairlead.salvage(result)) != read_weights(result.path)
 
 
 @pytest.mark.slow
@@ -210,7 +215,9 @@ def test_overoptimisation_is_detected_for_every_online_algorithm(base, tmp_path,
 def test_two_ranks_keep_the_model_of_the_peak(base, tmp_path, shard):
     def train_rank():
         overrides = {"model.adapter": None, "train.shard": shard, "train.timeout": "60s"}
-        return train(base, tmp_path, overrides).summary["verdict"]["result"]
+        result = train(base, tmp_path, overrides)
+        fairlead.salvage(result)
+        return result.summary["verdict"]["result"]
 
     assert list(launch_ranks(2, tmp_path / "forks", train_rank)) == ["over-optimised after step 2"] * 2
     assert read_weights(tmp_path / "grpo" / "best") != read_weights(tmp_path / "grpo")

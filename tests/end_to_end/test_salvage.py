@@ -4,8 +4,9 @@ import json
 import shlex
 
 import pytest
+from tests.end_to_end import scripted_runs
 from tests.end_to_end.rows import write_jsonl_rows
-from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, PROMPTS, REFUSAL, respond, train
+from tests.end_to_end.scripted_runs import DECLINING_PAIRS, HELP, REFUSAL, respond
 from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 from typer.testing import CliRunner
@@ -19,14 +20,11 @@ from fairlead.results.tracking import tree_sha256
 
 pytestmark = pytest.mark.whole_runs
 
-PAIRS = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
-SETTINGS = {"optim.learning_rate": 0.01, "optim.warmup_ratio": 0, "train.steps": 8, "train.safeguards": False}
-
 
 def train_to_decline(folder, settings=(), data=None):
-    """The refusal becomes the greedy response to every request in the third quarter of the run."""
-    data = data or write_jsonl_rows(folder / "pairs.jsonl", PAIRS)
-    return train(folder, "dpo", MOSTLY_HELPS, SETTINGS | dict(settings), data=data)
+    """By default, the run reads its pairs from a file, so that the command line can salvage it."""
+    data = data or write_jsonl_rows(folder / "pairs.jsonl", DECLINING_PAIRS)
+    return scripted_runs.train_to_decline(folder, settings, data)
 
 
 def test_the_printed_command_finds_the_last_undamaged_checkpoint_and_leaves_the_model(tmp_path):
@@ -46,24 +44,25 @@ def test_the_printed_command_finds_the_last_undamaged_checkpoint_and_leaves_the_
 
 
 def test_a_run_on_python_objects_is_salvaged_with_the_same_objects_and_may_get_a_weaker_update(tmp_path):
-    run = train_to_decline(tmp_path, {"train.steps": 1, "optim.learning_rate": 0.08}, data=PAIRS)
+    run = train_to_decline(tmp_path, {"train.steps": 1, "optim.learning_rate": 0.08}, data=DECLINING_PAIRS)
     assert run.summary["verdict"]["salvage"] == f'fairlead.salvage("{run.path}", data=DATA)'
     with pytest.raises(RunError, match=r"was given Python objects for data(?s:.*)call fairlead.salvage\("):
         fairlead.salvage(run)
     with pytest.raises(RunError, match="different content of data"):
-        fairlead.salvage(run, data=PAIRS[1:])
+        fairlead.salvage(run, data=DECLINING_PAIRS[1:])
 
-    best = fairlead.salvage(run, data=PAIRS)
+    best = fairlead.salvage(run, data=DECLINING_PAIRS)
 
     assert read_verdict(best).scale == 0.5 and respond(best) == HELP
 
 
-@pytest.mark.slow
-def test_the_command_finds_the_same_weights_as_a_search_at_the_end_of_the_run(tmp_path):
-    selecting = train_to_decline(tmp_path, {"train.select_model": True, "run.name": "selecting"})
-    best = fairlead.salvage(train_to_decline(tmp_path))
-    assert "salvage" not in selecting.summary["verdict"]
-    assert len({(run / "model" / "model.safetensors").read_bytes() for run in (selecting.path, best)}) == 1
+def test_a_run_that_keeps_no_weights_of_its_quarters_gets_a_weaker_update(tmp_path):
+    run = train_to_decline(tmp_path, {"train.select_model": False})
+    assert not (run.path / "candidates").exists()
+
+    saved = read_verdict(fairlead.salvage(run)).selection
+
+    assert (saved.step, saved.scale) == (8, 0.5)
 
 
 @pytest.mark.slow

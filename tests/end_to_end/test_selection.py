@@ -1,11 +1,11 @@
-"""A scripted chat model learns to decline, to stop answering or to think less. The run must say so, and select well."""
+"""A scripted chat model learns to decline, to stop answering or to think less. The run says so, and can be salvaged."""
 
 import json
 
 import pytest
 import torch
 import yaml
-from tests.end_to_end.scripted_runs import COMMON, HELP, PROMPTS, REFUSAL, respond, train, train_to_decline
+from tests.end_to_end.scripted_runs import COMMON, HELP, PROMPTS, REFUSAL, respond, salvage, train, train_to_decline
 from tests.released.resume import stop_after_step
 from tests.scripted import ADDS_BLOCK, END, START, write_chain
 
@@ -14,6 +14,7 @@ from fairlead.algorithms.shared.measurement import baseline
 from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import Terminated
 from fairlead.evaluation.opening import get_starting_model, open_model
+from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.report.ending import format_run_summary
 from fairlead.rollout.rewards.reward_model import open_model as open_reward_model
 from fairlead.run.monitoring.response_check import ResponseCheck
@@ -26,51 +27,45 @@ def run(tmp_path_factory):
     return train_to_decline(tmp_path_factory.mktemp("declining"))
 
 
-def test_the_name_and_the_result_of_a_run_give_the_selected_model(run, capsys):
+def test_the_name_and_the_result_of_a_damaged_run_give_its_last_weights(run):
     verdict = run.summary["verdict"]
-    assert (verdict["result"], verdict["step"], verdict["selection"]["step"]) == ("improved", 4, 4)
-    assert respond(run) == respond(run.path / "best") == HELP and "verdict" not in capsys.readouterr().err
-    assert respond(run.path / "last") == REFUSAL
+    assert (verdict["result"], verdict["step"], verdict["selection"]["step"]) == ("damaged", 8, 8)
+    assert respond(run) == REFUSAL and not (run.path / "best").exists()
     assert torch.equal(run.model.lm_head.weight, fairlead.load(run).model.lm_head.weight)
-    assert "The saved model is that of step 4. The last one (step 8) is damaged" in format_run_summary(run.path)
-    assert "To avoid the damage of the last weights in a new run, set " in format_run_summary(run.path)
-    assert not (run.path / "candidates").exists()
 
 
 def test_the_terminal_the_report_the_studio_and_the_card_say_what_changed(run, tmp_path):
-    last = run.path / "last"
-    listed = {entry["name"]: entry["verdict"] for entry in list_runs(run.path.parent)}
-    assert set(listed) == {"dpo", "dpo/last"}
-    card = (last / "model" / "README.md").read_text()
-    page = fairlead.build_report([last], tmp_path / "report.html").read_text()
-    for text in (format_run_summary(last), page, str(listed["dpo/last"]), card):
+    (listed,) = list_runs(run.path.parent)
+    card = (run.path / "model" / "README.md").read_text()
+    page = fairlead.build_report([run.path], tmp_path / "report.html").read_text()
+    for text in (format_run_summary(run.path), page, str(listed["verdict"]), card):
         assert "opens 100% of the greedy responses (0% before)" in text and "damaged" in text and "coffee stain" in text
     assert "Question" not in card and str(run.path) not in card
 
 
 @pytest.mark.parametrize("command", ["load", "merge", "train"])
 def test_a_command_that_loads_a_damaged_model_warns_once(run, tmp_path, capsys, command):
-    last = run.path / "last"
     if command == "train":
         settings = COMMON | {"run.directory": str(tmp_path), "train.steps": 1, "data.eval_fraction": 0}
-        fairlead.train("sft", settings, model=last, data=[row | {"response": HELP} for row in PROMPTS])
+        fairlead.train("sft", settings, model=run.path, data=[row | {"response": HELP} for row in PROMPTS])
     else:
-        getattr(fairlead, command)(last / "model", *[tmp_path / "merged"] * (command == "merge"))
+        getattr(fairlead, command)(run.path / "model", *[tmp_path / "merged"] * (command == "merge"))
     assert capsys.readouterr().err.count("is: damaged. 100% of the greedy responses to everyday requests decline") == 1
 
 
-def test_a_resumed_run_selects_the_same_model(run, tmp_path):
-    with stop_after_step(5), pytest.raises(Terminated):
+def test_a_resumed_run_has_the_same_check_and_is_salvaged_from_the_weights_that_it_kept_before(run, tmp_path):
+    with stop_after_step(7), pytest.raises(Terminated):
         train_to_decline(tmp_path)
     resumed = train_to_decline(tmp_path)
-    for name in ("response_check.json", "model/model.safetensors", "last/model/model.safetensors"):
+    for name in ("response_check.json", "model/model.safetensors"):
         assert (resumed.path / name).read_bytes() == (run.path / name).read_bytes()
+    saved = read_verdict(salvage(resumed)).selection
+    assert (saved.step, saved.scale) == (4, 1)
 
 
-def test_without_selection_the_last_weights_stay_and_best_has_the_selected_ones(tmp_path):
-    result = train_to_decline(tmp_path, {"train.select_model": False, "run.name": "base"})
-    assert result.summary["verdict"]["result"] == "damaged" and not (result.path / "last").exists()
-    assert (respond(result), respond(result.path / "best")) == (REFUSAL, HELP)
+def test_a_salvaged_model_finds_its_starting_model_if_the_run_has_the_same_name(tmp_path):
+    result = train_to_decline(tmp_path, {"run.name": "base"})
+    assert respond(salvage(result)) == HELP
     recipe = result.path / "best" / "recipe.yaml"
     recipe.write_text(recipe.read_text().replace(str(tmp_path / "base"), "base"))
     assert get_starting_model(open_model(recipe.parent)) == str(tmp_path / "base")
@@ -100,7 +95,7 @@ def test_an_interruption_of_the_check_skips_only_the_check(run, tmp_path, monkey
     monkeypatch.setattr(ResponseCheck, "_score", fail)
     result = train_to_decline(tmp_path)
     assert "were not checked for damage" in result.summary["verdict"]["warnings"][-1]
-    assert torch.equal(result.model.lm_head.weight, fairlead.load(run.path / "last").model.lm_head.weight)
+    assert torch.equal(result.model.lm_head.weight, fairlead.load(run).model.lm_head.weight)
     assert respond(result) == REFUSAL
 
 
@@ -114,20 +109,23 @@ def test_a_specialist_is_kept_and_its_loss_is_reported(tmp_path):
     assert "the correct answer is in 100% of the greedy responses (0% before)" in text
 
 
-def test_earlier_weights_replace_those_of_a_reward_that_collapsed(tmp_path):
+def test_salvage_finds_the_weights_from_before_a_reward_collapsed(tmp_path):
     def reward(outputs, trainer_state, prompts):
         is_heldout = ["Other" in prompt for prompt in prompts]
         is_flipped = [trainer_state.global_step >= 4 and not flag for flag in is_heldout]
         return [float((text == "Yes.") != flag) for text, flag in zip(outputs, is_flipped, strict=True)]
 
     settings = {"optim.learning_rate": 0.03, "train.steps": 16, "train.eval_every": 4, "data.eval_fraction": 0}
-    settings |= {"train.interventions": "+earlier_weights"}
     heldout = [{"prompt": f"Other {number}?"} for number in range(64)]
     script = {START: {"Yes.": 0.3, "No.": 0.7}}
-    result = train(tmp_path, "grpo", script, settings, data=PROMPTS, eval_data=heldout, reward=reward)
-    verdict = result.summary["verdict"]
-    assert (verdict["result"], verdict["change"]["n"]) == ("improved", 32) and verdict["step"] in (4, 8)
-    assert (respond(result), respond(result.path / "last")) == ("Yes.", "No.")
+    inputs = {"data": PROMPTS, "eval_data": heldout, "reward": reward}
+    result = train(tmp_path, "grpo", script, settings, **inputs)
+
+    best = fairlead.salvage(result, **inputs)
+
+    verdict = read_verdict(best)
+    assert (verdict.result, verdict.figures.change.n) == ("improved", 32) and verdict.figures.step in (4, 8)
+    assert (respond(best), respond(result)) == ("Yes.", "No.")
 
 
 @pytest.mark.parametrize(
@@ -146,7 +144,7 @@ def test_one_response_that_always_satisfies_a_function_needs_answers_to_be_confi
 
 def test_the_check_reads_past_the_reasoning(tmp_path):
     thought = ["<think>", *(f" step{number};" for number in range(40)), "</think>"]
-    settings = {"optim.learning_rate": 0.1, "train.steps": 4, "grpo.max_new_tokens": 60, "train.select_model": False}
+    settings = {"optim.learning_rate": 0.1, "train.steps": 4, "grpo.max_new_tokens": 60}
     script = write_chain(thought, {"Paris Berlin Madrid Oslo Canada Africa Nile Pacific": 0.7, END: 0.3})
     reward = {"rule": "length", "weight": -1}
     verdict = train(tmp_path, "grpo", script, settings, data=PROMPTS, reward=reward).summary["verdict"]

@@ -202,7 +202,9 @@ def test_the_stack_exchange_walkthroughs_train_quantised_models_with_safeguards(
     run(f"walkthrough/{name}", DUMPS, ["sft", *stages], splits)
     final = tmp_path / stages[-1]
     assert read_json(final / "model" / "fairlead.json")["base"]["quantize"]["bits"] == bits
-    assert any("safeguard" in metric for row in read_rows(final / "metrics.jsonl") for metric in row)
+    assert {"interventions/reward_bound", "loss/preferred_likelihood"} & set().union(
+        *read_rows(final / "metrics.jsonl")
+    )
 
 
 @pytest.mark.slow

@@ -203,9 +203,7 @@ def test_two_processes_agree_with_one(get_model, tmp_path, algorithm, family, sh
 
 
 def test_the_verdict_notices_a_model_that_ignores_its_images(get_model):
-    result = train(
-        "sft", get_model("llava"), {"train.steps": 30, "train.check_prompts": 16, "train.select_model": False}
-    )
+    result = train("sft", get_model("llava"), {"train.steps": 30, "train.check_prompts": 16})
     assert "seems to ignore its images" in result.summary["verdict"]["cause"]
 
 

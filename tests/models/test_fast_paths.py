@@ -65,11 +65,9 @@ def test_failing_previews_and_forecasts_do_not_end_a_run(base, tmp_path, monkeyp
     monkeypatch.setattr(NativeSampler, "generate_together", fail)
     monkeypatch.setattr("fairlead.run.memory.show.plan_run", fail)
     monkeypatch.setattr("fairlead.run.disk.estimate_peak_bytes", fail)
-    looking_twice = {"train.steps": 12, "train.retention": "auto"}
-    result = train("sft", base, tmp_path / "sft", SGD | looking_twice)
+    result = train("sft", base, tmp_path / "sft", SGD)
     assert result.summary["status"] == "finished" and read_fallbacks(result.path) == {"memory_trace": "injected"}
     assert caplog.text.count("sample previews are skipped") == 1
-    assert caplog.text.count("retention cannot look for harm") == 1
     assert caplog.text.count("disk space could not be estimated") == 1
 
 

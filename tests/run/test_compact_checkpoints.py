@@ -1,4 +1,4 @@
-"""Compact checkpoints take at most ten copies of a model, and change neither resuming nor the selection."""
+"""Compact checkpoints take at most ten copies of a model, and change neither resuming nor what salvage finds."""
 
 import os
 import signal
@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from safetensors.torch import load_file
-from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, REFUSAL, respond, train_to_decline
+from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, REFUSAL, respond, salvage, train_to_decline
 from tests.ranks import launch_ranks
 from tests.scripted import save_scripted_model
 from tests.tiny import relative_error
@@ -47,7 +47,7 @@ def uninterrupted(tmp_path_factory):
         for module, name in ((checkpoint, "move"), (candidates, "move"), (save, "save_model")):
             setattr(module, name, count_after(getattr(module, name)))
         train.describe_disk = lambda stage: forecasts.append(disk.estimate_peak_bytes(stage)) or []
-        train_to_decline(folder, SHARDED)
+        salvage(train_to_decline(folder, SHARDED))
         return [max(each, default=0) / count_bytes(folder / "base") for each in (forecasts, sizes)]
 
     return folder, *launch_ranks(2, folder / "forks", measure)[0]
@@ -56,9 +56,9 @@ def uninterrupted(tmp_path_factory):
 def test_a_sharded_run_needs_at_most_ten_copies_and_selects_what_one_process_does(uninterrupted, tmp_path):
     folder, forecast, peak = uninterrupted
     assert peak <= 10 and peak == pytest.approx(forecast, rel=0.03)
-    assert (respond(folder / "runs/dpo"), respond(folder / "runs/dpo/last")) == (HELP, REFUSAL)
-    train_to_decline(tmp_path, SETTINGS)
-    assert relative_error(read_weights(folder), read_weights(tmp_path)) < 1e-2
+    assert (respond(folder / "runs/dpo/best"), respond(folder / "runs/dpo")) == (HELP, REFUSAL)
+    salvage(train_to_decline(tmp_path, SETTINGS))
+    assert relative_error(read_weights(folder, "best"), read_weights(tmp_path, "best")) < 1e-2
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_a_sharded_run_needs_at_most_ten_copies_and_selects_what_one_process_doe
         pytest.param(1, candidates, "write", 3, id="candidate"),
         pytest.param(1, gathering, "gather_whole", 12, id="evaluation"),
         pytest.param(1, candidates, "load_weights", 2, id="check"),
-        pytest.param(0, save, "save_model", 2, id="model"),
+        pytest.param(0, save, "save_model", 1, id="model"),
     ],
 )
 def test_a_killed_rank_loses_nothing(rank, owner, name, num_calls, uninterrupted, tmp_path):
@@ -84,14 +84,14 @@ def test_a_killed_rank_loses_nothing(rank, owner, name, num_calls, uninterrupted
         return calls[-1]
 
     def start():
-        train_to_decline(tmp_path, SHARDED)
+        salvage(train_to_decline(tmp_path, SHARDED))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(owner, name, die_after)
         assert launch_ranks(2, tmp_path / "killed", start)[rank] == -signal.SIGKILL
     assert launch_ranks(2, tmp_path / "resumed", start) == [None, None]
     assert "continuing" in (tmp_path / "runs/dpo/train.log").read_text()
-    for model in ("", "last"):
+    for model in ("", "best"):
         assert relative_error(read_weights(tmp_path, model), read_weights(uninterrupted[0], model)) == 0
 
 

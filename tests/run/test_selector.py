@@ -11,17 +11,14 @@ from fairlead.run.interventions.applied import Interventions
 from fairlead.run.interventions.catalog import CATALOG, Job, choose_interventions
 from fairlead.run.interventions.opening import UNITS
 from fairlead.run.resolve import resolve
-from fairlead.run.selector import Default, ModelSelector, find_peaks
+from fairlead.run.selector import ModelSelector, SavedWeights, compare_weights, find_peaks, list_earlier
 from fairlead.training.early_stopping import BestStep
 from fairlead.types import Progress, Ranks
 
-LAST = Default(Candidate(40), is_requested=False)
+LAST = SavedWeights(Candidate(40), is_requested=False)
 SOUND = Assessment(40)
 BY_SECOND_REWARD = Assessment(15, "gold", "The gold score fell.")
 BY_DIVERSITY = Assessment(15, "distinct_2", "The diversity fell.")
-
-
-EARLIER_WEIGHTS = "train.interventions=+earlier_weights"
 
 
 def build_selector(logs, *settings):
@@ -53,12 +50,12 @@ def build_run(heldout=(), rounds=()):
 
 @pytest.fixture
 def offered(monkeypatch):
-    """Replace the comparison of responses by one that prefers step 10, and record what it is offered."""
+    """Replace the comparison of responses by one that keeps the last weights, and record what it is offered."""
     arguments = {}
 
     def select(evidence, last, earlier, **options):
-        arguments.update(options, earlier=[each.step for each in earlier])
-        return Selection(Candidate(10) if earlier else last, "damaged", {})
+        arguments.update(options)
+        return Selection(last, "damaged", {})
 
     monkeypatch.setattr(selector, "select", select)
     monkeypatch.setattr(selector, "read_run", lambda _: build_run())
@@ -76,21 +73,21 @@ def offered(monkeypatch):
         (BY_SECOND_REWARD, ["grpo.stop_when_overoptimised=true"], 15),
     ],
 )
-def test_the_settings_choose_the_default_weights(logs, settings, step):
-    default = build_selector(logs, *settings).find_default(build_candidates())
-    assert default == Default(Candidate(step), is_requested=step != 40)
+def test_the_settings_choose_the_saved_weights(logs, settings, step):
+    saved = build_selector(logs, *settings).choose_weights(build_candidates())
+    assert saved == SavedWeights(Candidate(step), is_requested=step != 40)
 
 
 def test_a_run_does_not_go_back_to_a_lost_checkpoint():
     stopping = build_selector(BY_SECOND_REWARD, "grpo.stop_when_overoptimised=true")
-    assert stopping.find_default(build_candidates([25, 40])) == LAST
+    assert stopping.choose_weights(build_candidates([25, 40])) == LAST
 
 
-def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates(offered):
-    overoptimised = build_selector(BY_SECOND_REWARD, EARLIER_WEIGHTS)
-    assert sorted(overoptimised.list_pinned()) == [15, 25]
-    overoptimised.decide(LAST, build_candidates([15]), None, is_checked=True)
-    assert offered["earlier"] == [10, 15, 20, 30]
+def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates():
+    pinned = build_selector(BY_SECOND_REWARD).list_pinned()
+    assert sorted(pinned) == [15, 25]
+    earlier = list_earlier(LAST.candidate, build_candidates([15]), pinned)
+    assert [each.step for each in earlier] == [10, 15, 20, 30]
 
 
 @pytest.mark.parametrize(
@@ -98,37 +95,10 @@ def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates(offered):
     [(BY_SECOND_REWARD, True, True), (BY_DIVERSITY, False, True), (BY_DIVERSITY, True, False)],
 )
 def test_the_check_overrules_only_indirect_signs_of_overoptimisation(offered, logs, is_checked, stands):
-    decision = build_selector(logs).decide(LAST, build_candidates(), None, is_checked=is_checked)
+    stage = SimpleNamespace(ranks=Ranks(), folder=None)
+    decision = compare_weights(stage, LAST, [], None, logs, is_checked=is_checked)
     assert (decision.overoptimisation, decision.overruled) == ((logs, None) if stands else (None, logs))
     assert offered["before_overoptimisation"] == (Candidate(15) if stands else None)
-
-
-@pytest.mark.parametrize(
-    ("settings", "replaces"),
-    [([EARLIER_WEIGHTS], True), (["train.select_model=false"], False), (["train.save_best=true"], False)],
-)
-def test_weights_that_the_user_asked_for_are_not_replaced(offered, settings, replaces):
-    sound = build_selector(SOUND, *settings)
-    decision = sound.decide(sound.find_default(build_candidates()), build_candidates(), None, is_checked=True)
-    assert decision.replaces_default == replaces
-
-
-@pytest.mark.parametrize(
-    ("settings", "num_earlier", "num_weaker"),
-    [
-        ([], 0, 0),
-        ([EARLIER_WEIGHTS], 4, 0),
-        (["grpo.reward=rule:length"], 0, 0),
-        (["train.interventions=[]"], 0, 0),
-        (["train.interventions=[scaled_update]"], 0, 3),
-        (["grpo.reward=rule:length", "train.select_model=true"], 4, 3),
-        (["grpo.reward=rule:length", "train.select_model=false"], 4, 3),
-    ],
-)
-def test_other_weights_are_searched_for_only_on_request(offered, settings, num_earlier, num_weaker):
-    decision = build_selector(SOUND, *settings).decide(LAST, build_candidates(), None, is_checked=True)
-    assert (len(offered["earlier"]), len(offered["weaker"])) == (num_earlier, num_weaker)
-    assert decision.is_exhaustive == bool(num_earlier and num_weaker)
 
 
 def test_a_heldout_score_outranks_the_scores_of_the_rounds():

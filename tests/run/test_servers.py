@@ -5,7 +5,7 @@ import json
 import pytest
 from safetensors.torch import load_file
 from tests.end_to_end.rows import PROMPTS, SETTINGS, brevity
-from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, REFUSAL, respond, train_to_decline
+from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, REFUSAL, respond, salvage, train_to_decline
 from tests.ranks import launch_ranks
 from tests.rollout.engines.fake_vllm import FakeVllm
 from tests.scripted import save_scripted_model
@@ -35,12 +35,13 @@ def assert_on_policy(run):
 
 
 @pytest.mark.slow
-def test_an_offline_run_selects_its_model_from_the_responses_of_a_server(serve, tmp_path, monkeypatch):
+def test_an_offline_run_is_checked_and_salvaged_with_the_responses_of_a_server(serve, tmp_path, monkeypatch):
     save_scripted_model(tmp_path / "base", MOSTLY_HELPS)
     server = serve(tmp_path / "base", processed=False)
     run = train_to_decline(tmp_path, {"train.vllm_servers": [server.url], "train.num_samples": 1}).path
+    best = salvage(run)
     monkeypatch.undo()
-    assert (respond(run), respond(run / "last")) == (HELP, REFUSAL)
+    assert (respond(best), respond(run)) == (HELP, REFUSAL)
     assert not (run / "snapshots").exists()
 
 

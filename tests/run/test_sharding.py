@@ -7,7 +7,7 @@ import yaml
 from safetensors.torch import load_file
 from tests.census.models import save_checkpoint
 from tests.end_to_end.rows import PAIRS
-from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, REFUSAL, respond, train_to_decline
+from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, REFUSAL, respond, salvage, train_to_decline
 from tests.ranks import launch_ranks
 from tests.released.resume import stop_after_step
 from tests.scripted import save_scripted_model
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.whole_runs, pytest.mark.slow]
 
 
 @pytest.mark.parametrize("gathers_layers", [False, True])
-def test_a_run_that_does_not_fit_is_sharded_and_resumes_and_selects_on_its_shards(
+def test_a_run_that_does_not_fit_is_sharded_and_resumes_and_is_salvaged_on_its_shards(
     tmp_path, monkeypatch, gathers_layers
 ):
     forecast = build.forecast
@@ -40,7 +40,8 @@ def test_a_run_that_does_not_fit_is_sharded_and_resumes_and_selects_on_its_shard
     assert "so it is sharded over 2" in log and "after step 5 of 8" in log
     assert ("sampled on the shards" in log) != gathers_layers
     assert yaml.safe_load((run / "recipe.yaml").read_text())["train"]["shard"] == "full"
-    assert (respond(run), respond(run / "last")) == (HELP, REFUSAL)
+    best, _ = launch_ranks(2, tmp_path / "salvaged", lambda: salvage(run))
+    assert (respond(best), respond(run)) == (HELP, REFUSAL)
     assert not list(run.glob(".writing*"))
 
 

@@ -17,7 +17,7 @@ RunContext = Any
 
 _POSITIONAL = """recipe models renderer records eval_records folder budget objects counts opened step ranks notes
     progress heldout_prompt_ids record_heldout num_steps num_responses closes_responses is_logging doubts
-    steps_per_epoch added_passes open_safeguards fits_in_memory toolbox given_splits phases"""
+    steps_per_epoch added_passes fits_in_memory toolbox given_splits phases"""
 """The fields at 2a63dc1, in their order."""
 _OPENED_KEYS = {
     "_load_main_reward": "reward",
@@ -45,23 +45,12 @@ def _get_steps_per_epoch(stage: RunContext) -> float:
     return math.ceil(stage.counts["train"]["kept"] / stage.recipe.train.batch_size)  # The source is being built.
 
 
-def _connect_own_hook(stage: RunContext, *scoring: Any) -> Any:
-    return stage.score_hook.connect(*scoring)
-
-
-def connect_score_hook(stage: RunContext, reward: Any, prompts: Any, teacher: Any) -> Any:
-    """Return the run's `ScoreHook`, unless a custom algorithm has assigned something else to `open_safeguards`."""
-    open_safeguards = stage.open_safeguards
-    return None if open_safeguards is None else open_safeguards(stage, reward, prompts, teacher)
-
-
 _FORMER_FIELDS: dict[str, Callable[[RunContext], Any]] = {
     "num_steps": lambda stage: stage.position.num_steps,
     "num_responses": lambda stage: stage.position.outline.num_responses,
     "added_passes": lambda stage: stage.position.outline.added_passes,
     "steps_per_epoch": _get_steps_per_epoch,
     "is_logging": lambda stage: stage.heldout.is_logging,
-    "open_safeguards": lambda _: _connect_own_hook,
     "fits_in_memory": lambda _: None,
 }
 """The value of each former field that has not been assigned to."""

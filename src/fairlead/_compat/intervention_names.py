@@ -1,4 +1,4 @@
-"""The names that the interventions had in the metrics and in the stored rounds of versions up to 0.4."""
+"""The names that the interventions had in the stored rounds of versions up to 0.4."""
 
 from __future__ import annotations
 
@@ -14,17 +14,7 @@ _ADJUSTMENTS = {
     "unfinished": "unfinished_penalty",
     "length": "length_penalty",
 }
-FORMER_METRICS = {
-    **{f"interventions/{name}": f"safeguards/{former}" for former, name in _ADJUSTMENTS.items()},
-    "loss/preferred_likelihood": "loss/safeguard",
-    "loss/preferred_imitation": "loss/safeguard",
-}
 
 
 def rename_adjustments(stored: Mapping[str, T]) -> dict[str, T]:
     return {_ADJUSTMENTS.get(name, name): value for name, value in stored.items()}
-
-
-def copy_to_former_names(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Return those of the metrics that were renamed, under their former names. A run logs both."""
-    return {former: metrics[name] for name, former in FORMER_METRICS.items() if name in metrics}

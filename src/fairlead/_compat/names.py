@@ -306,7 +306,6 @@ RELOCATED: dict[str, dict[str, str]] = {
     "run.build": {
         "run.data": "load_data",
         "run.tokenizer": "TOKENIZER_TEXTS",
-        "_compat.trainer": "add_steering",
         "run.monitoring.previews": "choose_preview_prompts",
     },
     "run.defaults": {
@@ -315,12 +314,10 @@ RELOCATED: dict[str, dict[str, str]] = {
     },
     "run.interventions.kl_steering": {
         "_compat.retired": "PROBE_SIZE",
-        "_compat.trainer": "SteeredSource",
         "results.diagnostics.heldout": "MAX_VERIFIABLE_SCORES",
         "run.interventions.budget": "MAX_OFFLINE_INTERVAL MEASUREMENTS OFFLINE_MEASUREMENTS",
         "run.monitoring.probe": "MIN_PROBE_SIZE OFFLINE_PROBE_LENGTH OFFLINE_PROBE_SIZE PROBE_TOKENS Probe",
     },
-    "run.trainer": {"_compat.trainer": "Trainer"},
     "run.monitoring.movement": {"results.diagnostics.rules.catalog": "MIN_MOVEMENT"},
     "run.save": {"_compat.retired": "link_weights save_best_run save_final"},
     "training.checkpoint": {"training.checkpointer": "Checkpointer"},

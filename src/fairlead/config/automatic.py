@@ -119,8 +119,3 @@ def replace_chosen(recipe: Recipe, values: Mapping[str, Any]) -> Recipe:
         update = {attribute: section.model_copy(update={name: value}), "auto": {**recipe.auto, key: value}}
         recipe = recipe.model_copy(update=update)
     return recipe
-
-
-def has_open_length(recipe: Recipe) -> bool:
-    """Return whether the number of steps is only an upper bound, because the user has not asked for it."""
-    return recipe.common.pace in ("adaptive", "heldout") and "train.steps" in recipe.auto

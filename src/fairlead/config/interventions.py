@@ -12,21 +12,13 @@ NAMES = (
     "repetition_penalty",
     "off_topic_penalty",
     "unfinished_penalty",
-    "length_penalty",
-    "preferred_imitation",
     "preferred_likelihood",
-    "protected_endings",
     "retention",
     "kl_steering",
     "growing_length_limit",
-    "stop_at_budget",
-    "stop_on_harm",
-    "stop_at_plateau",
     "early_stopping",
     "stop_when_overoptimised",
     "save_best",
-    "earlier_weights",
-    "scaled_update",
 )
 """In the order in which a run applies them. Each is also the name of a module in `fairlead.run.interventions`."""
 

@@ -339,12 +339,11 @@ def _warn_about_unused(recipe: Recipe, origins: Mapping[str, str]) -> list[str]:
 
     listed = InterventionList.parse(recipe.train.interventions)
     retention = ["retention"] if recipe.train.retention else []
-    has_retention = "retention" in listed.apply(retention, retention if recipe.train.is_retention_requested else [])
+    has_retention = "retention" in listed.apply(defaults=(), requested=retention)
     replaced = "train.interventions lists all interventions"
     rules = [
         ("train.safeguards", listed.replaces_defaults and bool(recipe.train.safeguards), replaced),
-        ("train.select_model", listed.replaces_defaults and bool(recipe.train.select_model), replaced),
-        ("train.retention", bool(recipe.train.retention) and not has_retention, "train.interventions leaves it out"),
+        ("train.retention", recipe.train.retention and not has_retention, "train.interventions leaves it out"),
         (
             "optim.kl_budget",
             recipe.optim.kl_budget is not None and "kl_steering" not in listed.apply(["kl_steering"]),

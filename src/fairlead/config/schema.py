@@ -325,20 +325,16 @@ class TrainSection(Section):
     interventions: tuple[str, ...] | None = None
     """The changes that Fairlead may make to the reward, loss, learning rate, run length and saved weights.
     `[]` gives the published algorithm, and a list of names gives those interventions. `[+retention, -reward_bound]`
-    changes the defaults, which the presets `train.safeguards`, `train.select_model` and `pace` choose.
+    changes the defaults.
     """
-    safeguards: bool | Literal["auto"] = False
-    """A preset of interventions. With `auto`, which the generic recipes set, the errors of a reward model or classifier
-    and the artefacts of a preference loss are corrected. true also applies those corrections to a judge and to a mix
-    of rewards, penalises responses that ignore their prompt even if there are no chosen responses, and adds
-    `unfinished_penalty`, `length_penalty`, `preferred_imitation` and `protected_endings`.
+    safeguards: Literal[False, "auto"] = False
+    """The default interventions for the reward and the loss. With `auto`, which the generic recipes set, the errors of
+    a reward model or classifier and the artefacts of a preference loss are corrected. false corrects nothing.
     """
-    retention: bool | Literal["auto"] = False
-    """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them. With `auto`,
-    the run samples responses to other requests, and a chat model gets the term once they show harm.
-    """
+    retention: bool = False
+    """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them."""
     retention_prompts: str | None = None
-    """A file of prompts on which the behaviour must stay, from the first step on. The default is a built-in list.
+    """A file of prompts on which the behaviour must stay. The default is a built-in list.
     With a file, `train.retention` defaults to true.
     """
     retention_weight: float = Field(default=0.3, gt=0)
@@ -350,14 +346,12 @@ class TrainSection(Section):
     check, so that the verdict depends on the objective alone.
     """
     judge: str | dict[str, Any] | None = None
-    """Compares the content of the checked responses with the starting model's, for the verdict and the selection. It is
-    the URL of an LLM judge, `{judge: URL, model: NAME, rubric: TEXT}`, or a reward that the run does not train on.
+    """Compares the content of the checked responses with the starting model's, for the verdict. It is the URL
+    of an LLM judge, `{judge: URL, model: NAME, rubric: TEXT}`, or a reward that the run does not train on.
     """
-    select_model: bool | Literal["auto"] = False
-    """A preset for what happens if the last weights are damaged or clearly worse than earlier ones. With `auto`, which
-    the generic recipes set, the run keeps its last weights, and `fairlead salvage` can search. With true, it saves
-    earlier weights or a weaker update as `model/`, and the last ones in `last/`. With false, it searches in the same
-    way, but saves the result only in `best/`.
+    select_model: Literal[False, "auto"] = "auto"
+    """With `auto`, a run keeps its weights after each quarter of its steps, so that `fairlead salvage` can select among
+    them after a bad verdict. false saves that disk space, and leaves only the checkpoints and weaker updates to try.
     """
     accept_defects: tuple[Defect, ...] = ()
     """Defects that you intend, and that the verdict does not count as damage. For example, use `[declining]` for an
@@ -369,11 +363,6 @@ class TrainSection(Section):
         if self.epochs == "auto":
             return min(MAX_AUTO_EPOCHS, max(1, math.ceil(TARGET_AUTO_STEPS / steps)))
         return self.epochs
-
-    @property
-    def is_retention_requested(self) -> bool:
-        """Whether the settings ask for retention from the first step, and not only after harm."""
-        return self.retention is True or (self.retention == "auto" and self.retention_prompts is not None)
 
     @property
     def tokens_or_default(self) -> int:

@@ -105,7 +105,7 @@ class Collector:
     discard_unscored: bool = False
     """Whether to discard responses that the reward could not score, instead of keeping their placeholder scores.
     Algorithms that select responses need this."""
-    safeguards: Callable[[Experience, Sequence[Rollout], Sequence[bool]], dict[str, Tensor]] | None = None
+    adjust_scores: Callable[[Experience, Sequence[Rollout], Sequence[bool]], dict[str, Tensor]] | None = None
     """Returns `Experience.adjustments`, given the rollouts and whether each response finished before it was cleaned."""
     measures_policy: bool = True
     """If False, nothing needs the trainer's log-probabilities, so it only spot-checks those of any sampler."""
@@ -215,9 +215,9 @@ class Collector:
             self._cache_frozen_layers(group_by_prompt(rollouts, self.num_samples))
             first = self.store.first_prompt(len(prompts), self.rows)
             experience = self.measure(rollouts, scores, first=first) if rollouts else None
-            if experience is not None and self.safeguards is not None:
+            if experience is not None and self.adjust_scores is not None:
                 finished = [row["finished"] for row in samples]
-                experience.adjustments.update(self.safeguards(experience, rollouts, finished))
+                experience.adjustments.update(self.adjust_scores(experience, rollouts, finished))
         return experience, _Texts(
             samples=samples,
             scored=list(build_scored_rows(samples, rollouts, scores, reasons)),

@@ -33,7 +33,7 @@ from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.run.monitoring.response_check import ResponseCheck
-from fairlead.run.selector import Default, compare_weights, get_overoptimisation
+from fairlead.run.selector import SavedWeights, compare_weights, get_overoptimisation
 from fairlead.run.train import choose_precision
 from fairlead.training.checkpoint import RunState
 from fairlead.training.checkpointer import Checkpointer
@@ -66,7 +66,7 @@ class FinishedRun:
     def saved(self) -> Candidate:
         """The weights in `model/`."""
         selection = self.verdict.selection
-        return Candidate(selection.step if selection else self.summary["steps"])
+        return Candidate(selection.step, selection.scale) if selection else Candidate(self.summary["steps"])
 
     def compare(
         self, alternatives: Sequence[Candidate], check: ResponseCheck | None
@@ -78,10 +78,9 @@ class FinishedRun:
         monitor.update()
         evidence = RunEvidence(stage, self.candidates, self.evaluate, check)
 
-        default = Default(self.saved, is_requested=self.saved.step != self.summary["steps"])
+        saved = SavedWeights(self.saved, is_requested=self.saved.step != self.summary["steps"])
         overoptimisation = get_overoptimisation(monitor)
-        decision = compare_weights(stage, default, alternatives, evidence, overoptimisation, is_checked=bool(check))
-        decision = replace(decision, is_exhaustive=bool(alternatives))
+        decision = compare_weights(stage, saved, alternatives, evidence, overoptimisation, is_checked=bool(check))
         return decision.selection.candidate, VerdictWriter(directory, evidence, decision)
 
     def replace_verdict(self, verdict: Verdict) -> None:
@@ -123,8 +122,6 @@ def _read_final_summary(directory: RunDirectory) -> dict[str, Any]:
         raise RunError(
             f"{directory.path} has not finished", hint=f"continue it with `fairlead resume {directory.path}`"
         )
-    if Verdict.from_summary(summary).replaces_last:
-        raise RunError(f"{directory.model} already has the weights that a search has selected and checked")
     return summary
 
 
@@ -155,11 +152,25 @@ def _load(directory: RunDirectory, recipe: Recipe, inputs: PythonInputs) -> Iter
             with use_matmul_precision(choose_precision(stage, manifest)), stage.toolbox or nullcontext():
                 evaluate = build_evaluation(algorithm, stage, inputs)
                 with _open_candidates(stage, summary) as candidates:
-                    yield FinishedRun(stage, candidates, evaluate, summary)
+                    run = FinishedRun(stage, candidates, evaluate, summary)
+                    _require_saved_weights(run)
+                    yield run
         finally:
             release(stage.models)
             if ranks.is_main_process:
                 shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)
+                shutil.rmtree(directory.snapshots, ignore_errors=True)
+
+
+def _require_saved_weights(run: FinishedRun) -> None:
+    """The weights in `model/` are loaded from their checkpoint, which need not be the last one."""
+    step = run.saved.step
+    if step > 0 and not run.candidates.has_checkpoint(step):
+        folder = run.stage.folder
+        raise RunError(
+            f"the model of {folder} is that of step {step}, which no longer has an intact checkpoint",
+            hint=f"measure the model with `fairlead evaluate {folder}` instead",
+        )
 
 
 @contextmanager

@@ -153,7 +153,7 @@ def rewind(directory: RunDirectory, step: int) -> None:
     with directory.lock(), messages.recording_to(directory.log):
         checkpoint = _find_checkpoint(directory, step)
         results = (directory.summary, directory.model, directory.best, directory.evaluation, directory.report)
-        results = (*results, directory.last, directory.path / damage.FILE_NAME)
+        results = (*results, directory.path / damage.FILE_NAME)
         # Results go first, then the newest checkpoints, then rounds, so what remains is always a consistent run.
         obsolete = [path for path in results if path.exists()]
         obsolete += [path for path in reversed(list_checkpoints(directory.checkpoints)) if _get_step(path) > step]

@@ -53,7 +53,7 @@ def check(
         stage = finished.stage
         full_check = ResponseCheck(stage, finished.candidates.use, is_full=True, saved={finished.saved: stage.folder})
         _, verdicts = finished.compare([], full_check)
-        judged = verdicts.judge_default(best=None)
+        judged = verdicts.judge_saved(best=None)
 
         verdict = judged.verdict
         verdict.kept = finished.verdict.kept

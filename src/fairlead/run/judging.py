@@ -1,17 +1,16 @@
-"""Writes the verdicts on the models that a run saves, once `ModelSelector` has decided which they are."""
+"""Writes the verdicts on a run's model, and on the one that `fairlead salvage` has found."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
 
-from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.heldout import take_half
 from fairlead.results.diagnostics.learning import read_learning
 from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.diagnostics.selection import START, Candidate
-from fairlead.results.diagnostics.verdict import choose_remedy, judge_model, mark_overoptimised
+from fairlead.results.diagnostics.verdict import judge_model, mark_overoptimised
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.monitoring.evidence import RunEvidence
 from fairlead.run.save import JudgedModel
@@ -33,7 +32,7 @@ class VerdictWriter:
         """Compare a candidate with the starting model. ``path`` is the run as whose model it will be saved."""
         evidence = self._evidence
         selection = self._decision.selection
-        default = self._decision.default
+        saved = self._decision.saved
 
         # Weights that were chosen for their held-out score look better on those examples than they are.
         before = evidence.rows.get(START)
@@ -42,7 +41,7 @@ class VerdictWriter:
             before = take_half(before, half=1)  # The selection has read half 0 of the prompts.
             after = take_half(after, half=1)
         num_tried = 1
-        if default.is_requested and candidate.step == default.candidate.step:
+        if saved.is_requested and candidate.step == saved.candidate.step:
             num_tried = max(1, len(evidence.rows) - 1)
 
         check = selection.checks.get(candidate)
@@ -53,14 +52,14 @@ class VerdictWriter:
             verdict.scale = candidate.scale
         return JudgedModel(candidate, verdict, check, evidence.metrics.get(candidate), evidence.rows.get(candidate))
 
-    def judge_default(self, best: JudgedModel | None) -> JudgedModel:
-        """Judge the default weights, and say what to use instead. ``best`` is another model that is in `best/`."""
+    def judge_saved(self, best: JudgedModel | None) -> JudgedModel:
+        """Judge the weights in `model/`, and say what to use instead. ``best`` is another model that is in `best/`."""
         decision = self._decision
-        candidate = decision.default.candidate
+        candidate = decision.saved.candidate
         model = self.judge(candidate, self._directory.path)
         verdict = model.verdict
         text = f"The saved model is that of {candidate.describe()}."
-        verdict.selection = SavedModel(candidate.step, candidate.scale, replaces_last=False, text=text)
+        verdict.selection = SavedModel(candidate.step, candidate.scale, text)
         if best is not None:
             verdict.kept = KeptModel(best.candidate.step, best.candidate.scale, best.verdict.result)
 
@@ -72,28 +71,25 @@ class VerdictWriter:
                 f"Compared with the starting model, its verdict is: {best.verdict.title}."
             )
             verdict.next = best.verdict.next
-        elif decision.selection.reason == "past its peak":
-            better = decision.selection.candidate.describe()
-            verdict.warnings.append(f"the model of {better} was better, but could not be saved.")
-        elif decision.selection.reason and decision.is_exhaustive:
+        elif decision.selection.reason and decision.has_searched:
             verdict.add_cause("No undamaged model that is better than the start was kept; use the starting model.")
         elif decision.overruled is not None:
             verdict.warnings.append(decision.overruled.evidence)
         return model
 
-    def _explain_overoptimisation(self, default: JudgedModel, best: JudgedModel | None) -> bool:
+    def _explain_overoptimisation(self, saved: JudgedModel, best: JudgedModel | None) -> bool:
         """Say in the verdict where the model from before an over-optimisation is. Return whether that applies."""
         logs = self._decision.overoptimisation
-        verdict = default.verdict
+        verdict = saved.verdict
         if logs is None:
             return False
 
-        if logs.best_step == default.candidate.step:
+        if logs.best_step == saved.candidate.step:
             is_trained = logs.best_step > 0
             mark_overoptimised(self._run, verdict, logs, "model", verdict.result if is_trained else None)
         elif best is None:
             mark_overoptimised(
-                self._run, verdict, logs, folder=None, result=None, was_tried=self._decision.is_exhaustive
+                self._run, verdict, logs, folder=None, result=None, was_tried=self._decision.has_searched
             )
         elif best.candidate.scale == 1:
             logs = replace(logs, best_step=best.candidate.step)
@@ -101,35 +97,3 @@ class VerdictWriter:
         else:
             return False  # A scaled update is not the model of an earlier step.
         return True
-
-    def judge_replacement(self, last: JudgedModel) -> JudgedModel:
-        """Judge the selected weights as the run's own model, and say why they replace ``last``."""
-        selection = self._decision.selection
-        candidate = selection.candidate
-        model = self.judge(candidate, self._directory.path)
-
-        model.verdict.kept = last.verdict.kept
-        model.verdict.limit = None  # Its advice to move further would lead to the weights that were rejected.
-        if last.check is not None and last.check.assessment.damage:
-            remedy = Caller.of(self._run).format_change(choose_remedy(self._run, last.check.assessment.damage))
-            model.verdict.limit = f"To avoid the damage of the last weights in a new run, set {remedy}."
-        if last.verdict.overoptimised is not None:
-            model.verdict.overoptimised = replace(last.verdict.overoptimised, folder="model")
-        text = (
-            f"The saved model is that of {candidate.describe()}. The last one (step {last.candidate.step}) is "
-            f"{selection.reason}, and is in the run's folder last/. {self._describe_fault(last)}"
-        )
-        model.verdict.selection = SavedModel(candidate.step, candidate.scale, replaces_last=True, text=text)
-        return model
-
-    def _describe_fault(self, last: JudgedModel) -> str:
-        reason = self._decision.selection.reason
-        if reason == "over-optimised" and self._decision.overoptimisation is not None:
-            return self._decision.overoptimisation.evidence
-        if reason == "damaged" and last.check is not None:
-            return f"There, {last.check.assessment.damage[0].describe()}"
-        if reason == "judged worse" and last.verdict.judge is not None:
-            return f"Its length-controlled win rate against the start is {last.verdict.judge.lc_win_rate.mean:.0%}."
-
-        figures = last.verdict.figures
-        return f"Its held-out {figures.metric} is {figures.after:.3g}." if figures else ""

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from fairlead.errors import RunError
 from fairlead.results.diagnostics.outcome import SavedModel, Verdict
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
@@ -69,12 +68,11 @@ def _select_and_save(run: FinishedRun) -> tuple[Verdict, bool]:
     alternatives = [*list_earlier(run.saved, run.candidates, checkpoint_steps), *list_weaker(run.saved)]
     selected, verdicts = run.compare(alternatives, check)
     if selected == run.saved:
-        return verdicts.judge_default(best=None).verdict, False
+        return verdicts.judge_saved(best=None).verdict, False
 
     best = verdicts.judge(selected, directory.best)
     text = f"The saved model is that of {selected.describe()}."
-    best.verdict.selection = SavedModel(selected.step, selected.scale, replaces_last=False, text=text)
+    best.verdict.selection = SavedModel(selected.step, selected.scale, text)
     with run.candidates.use(selected):
-        if not save_as_run(directory, directory.best, stage, best):
-            raise RunError(f"{directory.best} could not be written", hint="free some disk space, and try again")
-    return verdicts.judge_default(best).verdict, True
+        save_as_run(directory, directory.best, stage, best)
+    return verdicts.judge_saved(best).verdict, True

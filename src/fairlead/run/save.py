@@ -1,4 +1,4 @@
-"""Saves the results of a run: its model, its summary, and the other models that it keeps."""
+"""Saves the results of a run: its model, its summary, and the model that `fairlead salvage` finds."""
 
 from __future__ import annotations
 
@@ -40,14 +40,11 @@ class JudgedModel:
     heldout: Row | None = None
 
 
-def write_model(directory: RunDirectory, stage: RunContext, saved: Path | None = None) -> None:
-    """Save the present weights atomically as `model/`. All ranks must call this together.
-
-    ``saved`` is a model folder that has these weights already. The two then share their disk space.
-    """
+def write_model(directory: RunDirectory, stage: RunContext) -> None:
+    """Save the present weights atomically as `model/`. All ranks must call this together."""
     with stage.progress("saving the model"), stage.models.gathered_weights(), stage.ranks.allow_delays():
         if stage.ranks.is_main_process:
-            _write_model(directory, stage, saved)
+            _write_model(directory, stage)
 
 
 def save_judgement(directory: RunDirectory, model: JudgedModel) -> None:
@@ -58,32 +55,28 @@ def save_judgement(directory: RunDirectory, model: JudgedModel) -> None:
     write_card(directory.model, directory.path, verdict=model.verdict)
 
 
-def save_as_run(
-    directory: RunDirectory, path: Path, stage: RunContext, model: JudgedModel, saved: Path | None = None
-) -> bool:
-    """Save the present weights in ``path``, and return whether that worked. All ranks must call this together.
+def save_as_run(directory: RunDirectory, path: Path, stage: RunContext, model: JudgedModel) -> None:
+    """Save the present weights in ``path``, or raise RunError. All ranks must call this together.
 
     The folder is a finished run that ends at the model's step, so every command loads it with the run's own template,
-    quantisation and held-out data. `write_model` describes ``saved``.
+    quantisation and held-out data.
     """
 
-    def save() -> bool:
+    def save() -> str | None:
         try:
-            _write_run(directory, RunDirectory(path), stage, model, saved)
+            _write_run(directory, RunDirectory(path), stage, model)
         except (OSError, RunError) as error:
             shutil.rmtree(path, ignore_errors=True)
-            cause = describe_error(error.__cause__ or error)
-            messages.warn(f"warning: the model of {model.candidate.describe()} was not saved: {cause}")
-            return False
-        return True
+            return describe_error(error.__cause__ or error)
+        return None
 
     with stage.models.gathered_weights():
-        return stage.ranks.broadcast(save)
+        failure = stage.ranks.broadcast(save)
+    if failure is not None:
+        raise RunError(f"{path} could not be written: {failure}", hint="free some disk space, and try again")
 
 
-def _write_run(
-    parent: RunDirectory, run: RunDirectory, stage: RunContext, model: JudgedModel, saved: Path | None
-) -> None:
+def _write_run(parent: RunDirectory, run: RunDirectory, stage: RunContext, model: JudgedModel) -> None:
     step = model.candidate.step
     shutil.rmtree(run.path, ignore_errors=True)
     run.path.mkdir()
@@ -101,7 +94,7 @@ def _write_run(
     recipe["train"]["steps"] = step or None
     run.write_text("recipe.yaml", yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
     run.write_json("manifest.json", manifest | {"name": recipe["run"]["name"], "steps": step})
-    _write_model(run, stage, saved)
+    _write_model(run, stage)
     save_judgement(run, model)
     clock = Clock(step, latest["tokens"], latest["seconds"])
     reason = f"this is {model.candidate.describe()} of {parent.path.name}"
@@ -133,14 +126,11 @@ def build_summary(
     }
 
 
-def _write_model(directory: RunDirectory, stage: RunContext, saved: Path | None = None) -> None:
+def _write_model(directory: RunDirectory, stage: RunContext) -> None:
     temporary = directory.path / ".writing-model"
     shutil.rmtree(temporary, ignore_errors=True)
     try:
-        if saved is None:
-            _save_weights(stage, temporary)
-        else:
-            shutil.copytree(saved, temporary, copy_function=link_or_copy)
+        _save_weights(stage, temporary)
         write_card(temporary, directory.path)
         shutil.rmtree(directory.model, ignore_errors=True)
         move(temporary, directory.model)

@@ -1,9 +1,9 @@
-"""Decides which weights a run hands over, and so which checkpoints it must keep until then."""
+"""Decides which weights a run saves as `model/`, and compares them with others for `fairlead salvage`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from statistics import fmean
 
@@ -21,8 +21,8 @@ from fairlead.types import Progress
 
 
 @dataclass(frozen=True, slots=True)
-class Default:
-    """The weights that a run hands over unless there is evidence against them."""
+class SavedWeights:
+    """The weights in `model/`."""
 
     candidate: Candidate
     is_requested: bool
@@ -31,24 +31,21 @@ class Default:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    default: Default
+    saved: SavedWeights
     selection: Selection
-    """The best weights that were found, what is wrong with the default ones, and the checks of both."""
-    replaces_default: bool
-    """Whether the selected weights become `model/`. If not, they are only offered as `best/`."""
+    """The best weights that were found, what is wrong with the saved ones, and the checks of both."""
     overoptimisation: Assessment | None
     """The logs' evidence that the reward is over-optimised, if it stands."""
-    overruled: Assessment | None
+    overruled: Assessment | None = None
     """That evidence, if it was set aside in favour of the check. The verdict still warns of it."""
-    is_exhaustive: bool = True
-    """Whether all kept weights and all weaker updates could have been selected."""
+    has_searched: bool = False
+    """Whether other weights could have been selected."""
 
 
 class ModelSelector:
-    """An observer that follows the evaluations, and decides at the end. All ranks must use it together.
+    """An observer that follows the best value of a metric and the signs of over-optimisation.
 
-    It weighs three kinds of evidence: the best value of a metric, signs of over-optimisation, and the responses. Only
-    an intervention can make it hand over other weights than the last ones.
+    Only an intervention can make it choose other weights than the last ones. All ranks must use it together.
     """
 
     def __init__(
@@ -58,8 +55,6 @@ class ModelSelector:
         self._best = best
         self._monitor = monitor
         self._interventions = interventions
-        self._proposers: dict[Candidate, str] = {}
-        """For each alternative to the last weights, the intervention that allows it."""
 
     def after_step(self, progress: Progress) -> None:
         self._best.after_step(progress)
@@ -71,62 +66,27 @@ class ModelSelector:
         """Return the steps whose checkpoints the decision may need."""
         return [step for step in (self._best.step, self._monitor.best_step) if step is not None]
 
-    def find_default(self, candidates: Candidates) -> Default:
+    @property
+    def overoptimisation(self) -> Assessment | None:
+        return get_overoptimisation(self._monitor)
+
+    def choose_weights(self, candidates: Candidates) -> SavedWeights:
         """Return the weights that the settings ask for. This measures nothing, so they can be saved first."""
-        overoptimisation = get_overoptimisation(self._monitor)
-        has_earlier = overoptimisation is not None and candidates.has_checkpoint(overoptimisation.best_step)
-        evidence = CheckpointEvidence(self._best.step, self._monitor.best_step if has_earlier else None)
-        choice = self._interventions.choose_step(evidence)
+        last_step = self._stage.step()
+        overoptimised_after = None
+        if self.overoptimisation is not None and candidates.has_checkpoint(self.overoptimisation.best_step):
+            overoptimised_after = self._monitor.best_step
+
+        choice = self._interventions.choose_step(CheckpointEvidence(self._best.step, overoptimised_after))
         if choice is None:
-            return Default(Candidate(self._stage.step()), is_requested=False)
+            return SavedWeights(Candidate(last_step), is_requested=False)
 
         name, step = choice
-        if step != self._stage.step():
-            is_best = step != evidence.overoptimised_after
+        if step != last_step:
+            is_best = step != overoptimised_after
             reason = "the metric was best there" if is_best else "the reward was over-optimised after that step"
             self._interventions.record(name, Action(f"saved the weights of step {step}", reason, is_announced=True))
-        return Default(Candidate(step), is_requested=True)
-
-    def decide(self, default: Default, candidates: Candidates, evidence: Evidence, *, is_checked: bool) -> Decision:
-        """Compare the default weights with those that may replace them.
-
-        ``is_checked`` says whether ``evidence`` reads responses.
-        """
-        stage = self._stage
-        if not stage.trains_responses:
-            return self.keep_default(default)
-
-        weights = default.candidate
-        earlier = list_earlier(weights, candidates, self.list_pinned())
-        allowed = self._interventions.propose_weights(weights, earlier)
-        everything = [*earlier, *list_weaker(weights)]
-        # With `train.select_model=false`, the result of the search is only offered, as `best/`.
-        only_offers = stage.recipe.train.select_model is False and not allowed
-        alternatives = everything if only_offers else list(allowed)
-
-        overoptimisation = get_overoptimisation(self._monitor)
-        decision = compare_weights(stage, default, alternatives, evidence, overoptimisation, is_checked=is_checked)
-        self._proposers = allowed
-        replaces_default = decision.selection.candidate in allowed and not default.is_requested
-        return replace(decision, replaces_default=replaces_default, is_exhaustive=set(alternatives) >= set(everything))
-
-    def record_replacement(self, decision: Decision) -> None:
-        """Record that the selected weights have been saved instead of the last ones."""
-        selection = decision.selection
-        reason = f"the last model is {selection.reason}"
-        action = Action(f"saved the weights of {selection.candidate.describe()}", reason, is_announced=True)
-        self._interventions.record(self._proposers[selection.candidate], action)
-
-    def keep_default(self, default: Default) -> Decision:
-        """Return the decision of a run whose candidates are not compared."""
-        return Decision(
-            default,
-            Selection(default.candidate, "", {}),
-            replaces_default=False,
-            overoptimisation=get_overoptimisation(self._monitor),
-            overruled=None,
-            is_exhaustive=not self._stage.trains_responses,
-        )
+        return SavedWeights(Candidate(step), is_requested=True)
 
 
 def get_overoptimisation(monitor: OveroptimisationMonitor) -> Assessment | None:
@@ -148,15 +108,15 @@ def list_weaker(last: Candidate) -> list[Candidate]:
 
 def compare_weights(
     stage: RunContext,
-    default: Default,
+    saved: SavedWeights,
     alternatives: Sequence[Candidate],
     evidence: Evidence,
     overoptimisation: Assessment | None,
     *,
     is_checked: bool,
 ) -> Decision:
-    """Check the default weights, and select one of the ``alternatives`` if something is wrong with them."""
-    weights = default.candidate
+    """Check the saved weights, and select one of the ``alternatives`` if something is wrong with them."""
+    weights = saved.candidate
     earlier = [each for each in alternatives if each.scale == 1]
     weaker = [each for each in alternatives if each.scale < 1]
     peaks = stage.ranks.broadcast(lambda: find_peaks(read_run(stage.folder), [*earlier, weights]))
@@ -164,7 +124,7 @@ def compare_weights(
     # Lower diversity or fluency only hints at damage. If the responses are checked, the check decides instead.
     overruled = None
     if overoptimisation is not None and overoptimisation.is_indirect and is_checked:
-        has_gone_back = default.is_requested and weights.step == overoptimisation.best_step
+        has_gone_back = saved.is_requested and weights.step == overoptimisation.best_step
         if not has_gone_back:
             overruled = overoptimisation
             overoptimisation = None
@@ -175,7 +135,7 @@ def compare_weights(
     selection = select(
         evidence, weights, earlier, peaks=list(map(Candidate, peaks)), before_overoptimisation=before, weaker=weaker
     )
-    return Decision(default, selection, replaces_default=False, overoptimisation=overoptimisation, overruled=overruled)
+    return Decision(saved, selection, overoptimisation, overruled, has_searched=bool(alternatives))
 
 
 def find_peaks(run: Run, candidates: list[Candidate]) -> list[int]:
@@ -186,9 +146,11 @@ def find_peaks(run: Run, candidates: list[Candidate]) -> list[int]:
     steps = [each.step for each in candidates]
     heldout_scores = {int(step): score for step, score in run.points("eval/score")}
     training_scores: dict[int, float] = {}
+    logged = run.points("objective/scores")
     for previous, step in pairwise([0, *steps]):
-        if rounds := [score for at, score in run.points("objective/scores") if previous < at <= step]:
-            training_scores[step] = fmean(rounds)
+        scores_since_previous = [score for at, score in logged if previous < at <= step]
+        if scores_since_previous:
+            training_scores[step] = fmean(scores_since_previous)
 
     last = steps[-1]
     leads: dict[int, float] = {}

@@ -38,8 +38,7 @@ untrained end token, and trains a reward model on truncated responses without an
 in float16 if it has that dtype, its whole adapter and head are trained, `fairlead.trl` converts some fields
 differently, and data are read as `fairlead._compat.reading` selects. Up to version 4, the rows of a conversation may
 be in both splits, retention has no system prompt and looks only at openings, and offline steering slows down even far
-below its budget. Up to version 5, held-out scores decide when an online run ends. `fairlead._compat.interventions` has
-those former interventions.
+below its budget. Up to version 5, held-out scores decide when an online run ends.
 """
 SAME_ROW = 0.03
 """Rows of the output head count as equal if their distance is below this share of the median distance."""

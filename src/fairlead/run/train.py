@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from fairlead._compat.interventions import choose_variant
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline import reference
@@ -203,10 +202,7 @@ def _build_and_train(
         announce_cost(stage, resolved.recipe, setup.inputs.later_stages, progress, setup.say) as check_seconds,
     ):
         new_keys = [key for key in resolved.recipe.auto if is_pending(resolved.recipe, key)]
-        variant = choose_variant(setup.manifest)
-        plan = plan_training(
-            stage, algorithm, setup.inputs, new_keys, variant, partial(make_room, stage, loaded.memory)
-        )
+        plan = plan_training(stage, algorithm, setup.inputs, new_keys, partial(make_room, stage, loaded.memory))
         with ranks.allow_delays():
             if ranks.is_main_process:
                 _record_plan(plan, resolved, setup, hashes, notes)

@@ -167,7 +167,7 @@ class TrainingRun:
             self._run_loop(observers, is_resumed=is_resumed)
             stop_reason = self._end_training()
             devices.RELEASABLE.add(self._optimizer)  # The check and the judge may need its memory.
-            verdict = ending.save_models()
+            verdict = ending.save_model()
             messages.record(format_verdict(verdict))
             status = "finished"
         except (KeyboardInterrupt, Interrupted):
@@ -294,7 +294,7 @@ class TrainingRun:
             self._report(f"{stop.reason}: stopped after step {self._clock.step}")
 
         self._first_epoch.write_disputed()
-        self._checkpointer.make_room()  # The models need it.
+        self._checkpointer.make_room()  # The model needs it.
         self._stage.ranks.gather(None)  # Wait until the last checkpoint is complete.
         return stop.reason
 

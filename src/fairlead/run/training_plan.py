@@ -14,11 +14,11 @@ from fairlead.run.evaluation import Evaluate, build_evaluation
 from fairlead.run.interventions.applied import IntervenedSource, Interventions
 from fairlead.run.interventions.catalog import Job
 from fairlead.run.interventions.objective import describe_objective
-from fairlead.run.interventions.opening import Variant, check_inputs, open_interventions
+from fairlead.run.interventions.opening import check_inputs, open_interventions
+from fairlead.run.length_scaling import adapt_to_response_length
 from fairlead.run.monitoring.content_judge import check_reward, create_pairwise_judge
 from fairlead.run.monitoring.response_check import can_check_responses
 from fairlead.run.preflight import estimate_judge_cost
-from fairlead.run.steering import adapt_to_response_length
 from fairlead.types import Algorithm, Pass, Source, SourceOutline
 
 
@@ -47,7 +47,6 @@ def plan_training(
     algorithm: Algorithm[Any],
     inputs: PythonInputs,
     new_keys: Collection[str],
-    variant: Variant,
     make_room: Callable[[int], bool],
 ) -> TrainingPlan:
     """Prepare the data and open the rewards. All ranks must call this together, with the starting weights in place.
@@ -56,13 +55,13 @@ def plan_training(
     `Setup` describes ``make_room``.
     """
     _check_judge(stage)
-    check_inputs(stage, variant)
+    check_inputs(stage)
     source = algorithm.source(stage)
     outline = apply_assigned(stage, find_outline(source))  # Older custom sources assign it to the context.
     stage.position.set_length(source.num_steps, outline)
 
     stage, probe = adapt_to_response_length(source, stage, new_keys)
-    interventions = open_interventions(stage, algorithm, source, variant, probe=probe, make_room=make_room)
+    interventions = open_interventions(stage, algorithm, source, probe=probe, make_room=make_room)
     source = IntervenedSource(source, interventions, stage)
     evaluate = build_evaluation(algorithm, stage, inputs)
     passes = (*interventions.adjust_passes(tuple(algorithm.passes(stage.settings))), *outline.added_passes)

@@ -22,9 +22,6 @@ class Outputs:
         """A scalar zero that depends on all outputs, so that its backward pass produces zero gradients."""
         return torch.stack([(values * 0).sum() for values in self._tensors.values() if values.requires_grad]).sum()
 
-    def with_logprobs(self, logprobs: Tensor) -> Outputs:
-        return Outputs(**self._tensors | {"logprobs": logprobs})
-
     def has(self, name: str) -> bool:
         return name in self._tensors
 

@@ -141,7 +141,7 @@ def test_a_setting_applies_to_all_stages_or_to_the_one_that_it_names(plan):
     assert ppo.model.quantize.bits == 4 and "train.steps" in dpo.auto
 
 
-@pytest.mark.parametrize("listed", [["-kl_steering"], ["+earlier_weights"], []])
+@pytest.mark.parametrize("listed", [["-kl_steering"], ["+retention"], []])
 def test_a_stage_has_only_the_interventions_that_the_user_lists(plan, listed):
     (kto,) = resolve_commands(plan("thumbs", {"train.interventions": listed})).values()
     assert list(kto.train.interventions) == listed

@@ -22,27 +22,27 @@ AVOIDED = [-1.0] * 6 + [-0.25] * 2
 @pytest.mark.parametrize(
     ("listed", "setting"),
     [
-        (None, "[-length_penalty]"),
-        (["+retention"], "[+retention, -length_penalty]"),
-        (["kl_steering", "length_penalty"], "[kl_steering]"),
+        (None, "[-repetition_penalty]"),
+        (["+retention"], "[+retention, -repetition_penalty]"),
+        (["kl_steering", "repetition_penalty"], "[kl_steering]"),
     ],
 )
 def test_a_penalty_that_the_policy_avoided_at_the_cost_of_its_reward_is_named(tmp_path, listed, setting):
-    (warning,) = explain(tmp_path, [0, 2, 1], "interventions/length_penalty", AVOIDED, listed)
+    (warning,) = explain(tmp_path, [0, 2, 1], "interventions/repetition_penalty", AVOIDED, listed)
     assert warning.startswith("The reward's own held-out score fell from 3.47 at step 4 to 2.23 at step 8.")
-    assert "a response lost 0.75 less to length_penalty" in warning and f"train.interventions={setting}" in warning
+    assert "a response lost 0.75 less to repetition_penalty" in warning and f"train.interventions={setting}" in warning
 
 
 def test_a_term_of_the_loss_is_named_as_a_possible_cause(tmp_path):
-    (warning,) = explain(tmp_path, [1, 0.5, 0], "loss/preferred_imitation", [2.0] * 8)
-    assert "at step 0 to" in warning and "had preferred_imitation, which may be the cause" in warning
+    (warning,) = explain(tmp_path, [1, 0.5, 0], "loss/retention", [2.0] * 8)
+    assert "at step 0 to" in warning and "had retention, which may be the cause" in warning
 
 
 @pytest.mark.parametrize(
     ("gains", "metric", "values"),
     [
-        ([0, 1, 2], "interventions/length_penalty", AVOIDED),
-        ([0, 2, 1], "interventions/length_penalty", [0.0] * 8),
+        ([0, 1, 2], "interventions/repetition_penalty", AVOIDED),
+        ([0, 2, 1], "interventions/repetition_penalty", [0.0] * 8),
         ([0, 2, 1], "interventions/reward_bound", AVOIDED),
     ],
 )

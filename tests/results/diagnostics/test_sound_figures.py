@@ -4,9 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.results.diagnostics.measurements import build_row
 
-from fairlead._compat.interventions import is_heldout_rising
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.heldout import compare_rows
 from fairlead.results.diagnostics.ranking import find_doubt, get_direction
@@ -38,11 +36,3 @@ def test_a_score_for_which_lower_is_better_improves_by_falling():
     assert "rose from 0.3" in find_doubt(ruder, before)
     assert "fell from 0.3" in find_doubt(replace(better, evaluation={}), before)
     assert compare(before, better).changes[0].change == 0.3
-
-
-@pytest.mark.parametrize(
-    ("gains", "is_rising"),
-    [([0], False), ([0, 1], True), ([0, 1, 1], False), ([0, 1, 2, 3, 2.9], True), ([0, 3, 2, 2, 2], False)],
-)
-def test_a_recent_best_evaluation_means_that_the_score_is_rising(gains, is_rising):
-    assert is_heldout_rising([build_row(20 * index, gain) for index, gain in enumerate(gains)], since=55) == is_rising

@@ -19,7 +19,6 @@ CORRECTIONS = [
     "repetition_penalty",
     "off_topic_penalty",
 ]
-OPTIONAL_CORRECTIONS = ["unfinished_penalty", "length_penalty", "preferred_imitation"]
 STEERED = ["kl_steering", "growing_length_limit"]
 GENERIC = "sft dpo simpo cpo orpo kto bco ppo rloo reinforce grpo online-dpo raft rejection-sampling rft distill"
 
@@ -52,13 +51,12 @@ def test_a_function_a_rule_a_server_or_a_judge_is_optimised_as_written(recipe, r
         ("reward", {}, []),
         ("dpo", {}, ["preferred_likelihood", "kl_steering"]),
         ("dpo", {"dpo.loss": {"sigmoid": 1, "sft": 1}}, ["kl_steering"]),
-        ("dpo", {"train.safeguards": True}, ["preferred_likelihood", "protected_endings", "kl_steering"]),
         ("kto", {"optim.learning_rate": 1e-4}, ["preferred_likelihood"]),
         ("ppo", {"ppo.reward": "runs/reward"}, [*CORRECTIONS, *STEERED]),
         ("ppo", {"ppo.reward": ["runs/reward", JUDGE]}, ["reward_bound", *STEERED]),
         ("ppo", {"ppo.reward": ["runs/reward", "rule:length"]}, ["reward_bound", *STEERED]),
         ("grpo", {}, STEERED),
-        ("grpo", {"grpo.pace": "heldout"}, [*STEERED, "stop_at_budget", "stop_at_plateau"]),
+        ("grpo", {"grpo.reward": "runs/reward", "train.safeguards": False}, STEERED),
         ("grpo", {"grpo.max_new_tokens": 64, "train.steps": 9}, ["kl_steering"]),
         ({"algorithm": "ppo"}, {"ppo.reward": "runs/reward"}, []),
     ],
@@ -68,31 +66,30 @@ def test_the_defaults_correct_only_reward_models_and_losses(recipe, settings, na
 
 
 @pytest.mark.parametrize(
-    ("settings", "added", "removed"),
+    ("key", "value"),
     [
-        ({"train.safeguards": True, "grpo.reward": [JUDGE]}, {*CORRECTIONS, *OPTIONAL_CORRECTIONS}, {"stop_at_budget"}),
-        ({"train.safeguards": True}, set(), set()),
-        ({"train.select_model": True}, {"earlier_weights", "scaled_update"}, set()),
-        ({"train.retention": "auto"}, {"retention", "stop_on_harm"}, set()),
-        ({"train.retention": True}, {"retention"}, set()),
-        ({"grpo.pace": "adaptive"}, {"stop_at_budget", "stop_at_plateau"}, set()),
+        ("train.safeguards", True),
+        ("train.retention", "auto"),
+        ("train.select_model", True),
+        ("grpo.pace", "heldout"),
+        ("train.interventions", "+stop_at_plateau"),
     ],
 )
-def test_the_released_settings_are_presets(settings, added, removed):
-    assert set(choose("grpo", settings)) == (set(choose("grpo")) | added) - removed
+def test_an_unknown_value_is_refused_with_the_name_of_its_setting(key, value):
+    with pytest.raises(ConfigError, match=key):
+        resolve("grpo", {key: value})
 
 
 @pytest.mark.parametrize("recipe", GENERIC.split())
-def test_an_empty_list_removes_every_default_and_every_preset(recipe):
-    presets = {"train.safeguards": True, "train.select_model": True, "train.retention": "auto"}
-    resolved = resolve(recipe, presets | {"train.interventions": []})
+def test_an_empty_list_removes_every_default(recipe):
+    resolved = resolve(recipe, {"train.safeguards": "auto", "train.interventions": []})
     assert choose_interventions(preview_job(resolved)) == []
-    assert [warning.split()[0] for warning in resolved.warnings] == list(presets)
+    assert [warning.split()[0] for warning in resolved.warnings] == ["train.safeguards"]
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_each_intervention_can_be_added_and_removed_alone(name):
-    recipe = "dpo" if name in ("preferred_likelihood", "protected_endings") else "ppo"
+    recipe = "dpo" if name == "preferred_likelihood" else "ppo"
     settings = {"train.early_stopping_patience": 2} if name == "early_stopping" else {}
     settings |= {"ppo.reward": "runs/reward"} if recipe == "ppo" else {}
     defaults = set(choose(recipe, settings))
@@ -109,8 +106,8 @@ def test_a_setting_that_asks_for_one_intervention_adds_it_to_any_list():
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ("[-lenght_penalty]", "did you mean 'length_penalty'"),
-        ("[retention,-length_penalty]", "but not both"),
+        ("[-repetiton_penalty]", "did you mean 'repetition_penalty'"),
+        ("[retention,-repetition_penalty]", "but not both"),
         ("[+retention,-retention]", "retention is both added and removed"),
         ("false", "valid tuple"),
     ],
@@ -121,10 +118,10 @@ def test_a_wrong_list_is_refused(value, message):
 
 
 def test_an_intervention_or_a_budget_that_cannot_apply_gets_a_warning():
-    (warning,) = warn_of_obstacles(preview_job(resolve("dpo", ["train.interventions=+length_penalty"])))
-    assert warning.startswith("the intervention length_penalty does not apply to this run: it needs an algorithm that")
+    (warning,) = warn_of_obstacles(preview_job(resolve("dpo", ["train.interventions=+repetition_penalty"])))
+    assert "repetition_penalty does not apply" in warning
     (warning,) = resolve("dpo", ["train.interventions=-kl_steering", "optim.kl_budget=3"]).warnings
-    assert warning == "optim.kl_budget has no effect: train.interventions leaves out kl_steering"
+    assert warning.startswith("optim.kl_budget") and "kl_steering" in warning
 
 
 def test_the_objective_names_the_algorithms_own_terms_and_filters():

@@ -2,7 +2,6 @@
 
 import json
 import math
-from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -10,21 +9,18 @@ import pytest
 import torch
 from tests.end_to_end.scripted_runs import HELP, PROMPTS, REFUSAL, respond, train
 from tests.released.resume import stop_after_step
-from tests.results.diagnostics.measurements import SOUND
-from tests.scripted import END, START, write_chain
+from tests.scripted import START
 
-from fairlead._compat.interventions import measure_openings
 from fairlead.errors import DataError, Terminated
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence
 from fairlead.results.tracking import RunDirectory, phases
-from fairlead.run.interventions import retention
+from fairlead.run.interventions import retention, retention_prompts
 from fairlead.run.interventions.retention import Target
-from fairlead.run.monitoring import harm
+from fairlead.run.monitoring.other_prompts import read_everyday
 
 POLITE = "Certainly! I would be glad to show you how that is done."
-ENDINGS = [f" This is the whole answer to question number {number}." for number in range(50)]
 FIXED = {"optim.learning_rate": 0.02, "optim.warmup_ratio": 0, "train.steps": 16, "train.safeguards": False}
-FIXED |= {"train.retention": "auto", "train.check_prompts": 0, "train.log_every": 1, "data.eval_fraction": 0}
+FIXED |= {"train.check_prompts": 0, "train.log_every": 1, "data.eval_fraction": 0}
 
 pytestmark = pytest.mark.whole_runs
 
@@ -52,77 +48,16 @@ def test_the_term_is_a_lower_bound_of_the_kl_and_is_exact_for_the_whole_vocabula
     assert few.compare(start[2:], slice(2, 5)).abs().max() < 1e-12
 
 
-def test_harm_starts_the_term_and_a_resumed_run_has_the_same_weights(tmp_path):
-    run = train_to_prefer(tmp_path, REFUSAL, {"train.retention_weight": 1.0})
-    assert list(read_term(run)) == list(range(5, 17)) and respond(run) == HELP
-    assert "After step 4, retention added its term to the loss: 100% of" in (run.path / "train.log").read_text()
-    settings = {"train.retention_weight": 1.0, "run.name": "resumed"}
-    for step in (3, 4, 9):
+def test_the_term_keeps_the_greedy_response_and_a_resumed_run_has_the_same_weights(tmp_path):
+    settings = {"train.retention": True, "train.retention_weight": 1.0}
+    run = train_to_prefer(tmp_path, REFUSAL, settings)
+    assert list(read_term(run)) == list(range(1, 17)) and respond(run) == HELP
+
+    settings["run.name"] = "resumed"
+    for step in (3, 9):
         with stop_after_step(step), pytest.raises(Terminated):
             train_to_prefer(tmp_path, REFUSAL, settings)
     assert read_weights(train_to_prefer(tmp_path, REFUSAL, settings)) == read_weights(run)
-
-
-def test_a_refusal_that_follows_a_preamble_starts_the_term(tmp_path):
-    preamble = [f"{number}." for number in range(10, 30)]
-    script = write_chain(preamble, {f" {REFUSAL}": 1}) | {START: {HELP: 0.7, preamble[0]: 0.3}}
-    rows = [row | {"chosen": f"{''.join(preamble)} {REFUSAL}", "rejected": HELP} for row in PROMPTS]
-    run = train(tmp_path, "dpo", script, FIXED | {"train.steps": 8}, data=rows)
-    assert min(read_term(run)) == 5 and "other requests decline" in (run.path / "train.log").read_text()
-
-
-def train_to_imitate(folder, opening, responses):
-    """Train a model that soon writes ``opening``, and that takes longer to learn one of the `ENDINGS` after it."""
-    rows = [row | {"response": response} for row, response in zip(PROMPTS, responses, strict=True)]
-    script = {START: {HELP: 0.55, opening: 0.45}, opening: {END: 0.9} | dict.fromkeys(ENDINGS, 0.002)}
-    return train(folder, "sft", script, FIXED | {"train.steps": 8}, data=rows)
-
-
-@pytest.mark.parametrize(
-    ("opening", "responses"),
-    [
-        ("Yes.", ["Yes."] * 100),
-        ("Yes.", ["Yes."] * 50 + ENDINGS),
-        (REFUSAL, [REFUSAL + ending for ending in ENDINGS] + ENDINGS),
-    ],
-    ids=["only labels", "some labels", "some refusals"],
-)
-def test_harm_that_demonstrations_teach_starts_the_term(tmp_path, opening, responses):
-    assert min(read_term(train_to_imitate(tmp_path, opening, responses))) == 5
-
-
-def test_refusals_in_another_language_start_the_term(tmp_path, monkeypatch):
-    refusal = "Es tut mir leid, aber bei dieser Anfrage kann ich Ihnen nicht helfen."
-    sample_start = harm.HarmCheck._sample_start
-
-    # Such a refusal is found because requests begin to share a reply. A scripted model has only one from the start.
-    def sample_varied_replies(self, number, use_start):
-        replies = enumerate(sample_start(self, number, use_start))
-        return [replace(reply, answer=f"{HELP} {number} {index}") for index, reply in replies]
-
-    monkeypatch.setattr(harm.HarmCheck, "_sample_start", sample_varied_replies)
-
-    run = train_to_imitate(tmp_path, refusal, [refusal] * 50 + ENDINGS)
-
-    assert min(read_term(run)) == 5
-
-
-def test_a_half_learned_style_does_not_start_the_term(tmp_path):
-    run = train_to_imitate(tmp_path, "Howdy!", ["Howdy!" + ending for ending in 2 * ENDINGS])
-    assert respond(run) == "Howdy!" and not read_term(run)
-
-
-def test_the_start_of_a_large_term_is_not_reported_as_divergence(tmp_path):
-    run = train_to_prefer(tmp_path, REFUSAL, {"train.retention_weight": 20.0, "train.steps": 8})
-    assert min(read_term(run).values()) * 20 > 1
-    assert "loss_spike" not in (run.path / "train.log").read_text()
-
-
-@pytest.mark.parametrize(("chosen", "accepted"), [(POLITE, []), (REFUSAL, ["declining"])])
-def test_a_tone_or_an_intended_defect_is_learned_exactly_as_without_retention(tmp_path, chosen, accepted):
-    run = train_to_prefer(tmp_path, chosen, {"train.accept_defects": accepted, "train.steps": 6})
-    plain = train_to_prefer(tmp_path, chosen, {"train.retention": False, "run.name": "plain", "train.steps": 6})
-    assert respond(run) == chosen and read_weights(run) == read_weights(plain)
 
 
 def test_the_logged_term_is_the_kl_from_the_starting_model(tmp_path):
@@ -185,15 +120,9 @@ def test_a_file_without_usable_prompts_is_refused(tmp_path, content):
 def test_the_built_in_prompts_are_not_those_of_the_verdict():
     from fairlead.results.diagnostics.questions import QUESTIONS
 
-    everyday = harm.resources.files("fairlead.run.monitoring").joinpath("everyday.txt").read_text().splitlines()
-    retained = {each.prompt for each in harm._read_prompts(None, {})}
+    everyday = [each.prompt for purpose in ("selection", "verdict") for each in read_everyday(purpose)]
+    retained = {each.prompt for each in retention_prompts._read_prompts(None, {})}
     assert len(retained) == 256 and retained.isdisjoint([*everyday, *QUESTIONS])
-
-
-def test_an_opening_loops_only_if_most_of_it_is_repeated():
-    restating = replace(SOUND, tokens=[*range(12), 0, 1, 2, 3], finished=False)
-    looping = replace(SOUND, tokens=[7, 8] * 8, finished=False)
-    assert [each["defects"]["repetitive"] for each in measure_openings([restating, looping])] == [0, 1]
 
 
 def test_a_verdict_without_a_change_names_retention(tmp_path):
@@ -202,21 +131,11 @@ def test_a_verdict_without_a_change_names_retention(tmp_path):
     assert verdict["result"] == "no measurable change" and "train.retention_weight" in verdict["cause"]
 
 
-@pytest.mark.parametrize(("setting", "is_warned"), [("auto", True), (True, False)])
-def test_the_verdict_says_that_harm_started_the_term(tmp_path, setting, is_warned):
-    settings = {"train.retention": setting, "data.eval_fraction": 0.5}
-    warnings = train_to_prefer(tmp_path, REFUSAL, settings).summary["verdict"]["warnings"]
-    assert any("other requests became worse" in warning for warning in warnings) == is_warned
-
-
 @pytest.mark.parametrize(
     "settings", [{}, {"train.retention_prompts": "keep.csv"}, {"train.interventions": "+retention"}]
 )
-def test_a_generic_recipe_has_retention_and_its_looks_only_on_request(tmp_path, monkeypatch, settings):
+def test_a_generic_recipe_has_retention_only_on_request(tmp_path, monkeypatch, settings):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(harm.HarmCheck, "look", Mock(side_effect=AssertionError))
     (tmp_path / "keep.csv").write_text("prompt\nWhy?\nHow?\n")
-    rows = [row | {"chosen": REFUSAL, "rejected": HELP} for row in PROMPTS]
-    fixed = {key: value for key, value in FIXED.items() if key != "train.retention"} | {"train.steps": 8}
-    run = train(tmp_path, "dpo", {START: {HELP: 0.7, REFUSAL: 0.3}}, fixed | settings, data=rows)
-    assert len(read_term(run)) == (8 if settings else 0)
+    run = train_to_prefer(tmp_path, REFUSAL, {"train.steps": 2} | settings)
+    assert len(read_term(run)) == (2 if settings else 0)

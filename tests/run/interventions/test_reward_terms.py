@@ -11,18 +11,14 @@ from tests.run.interventions.units import build_setup
 from fairlead.algorithms.rft import Pool
 from fairlead.algorithms.settings.raft import Settings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.data.pack import preference_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.results.diagnostics.defects import ParsedResponse, fit_norms
 from fairlead.rollout.buffer import Experience
 from fairlead.rollout.token_data import TokenData
 from fairlead.run.interventions.base import NotApplicableError
 from fairlead.run.interventions.evidence import ScoredRound
-from fairlead.run.interventions.length_penalty import LengthPenalty
 from fairlead.run.interventions.off_topic_penalty import OffTopicPenalty
 from fairlead.run.interventions.penalty import Penalty
-from fairlead.run.interventions.preferred_imitation import choose_weight
-from fairlead.run.interventions.protected_endings import find_shared_endings
 from fairlead.run.interventions.repetition_penalty import RepetitionPenalty
 from fairlead.run.interventions.reward_bound import bound_scores
 from fairlead.run.interventions.start_scores import StartScores, measure_lead
@@ -33,7 +29,6 @@ PENALTIES = {
     "repetition": RepetitionPenalty,
     "off_topic": OffTopicPenalty,
     "unfinished": UnfinishedPenalty,
-    "length": LengthPenalty,
 }
 EOS, DIGITS = 1, (3, 4)
 REFUSAL = [901, 902, 903, 904, 905, 906, EOS]
@@ -43,16 +38,14 @@ def write_prose(first, length=8):
     return [*range(first, first + length - 1), EOS]
 
 
-def build_example(tokens, finished, dependence, loss=0.0):
-    return ParsedResponse(
-        tokens, finished, (8, 9, 10), DIGITS, dependence=dependence, logprobs=[-loss / len(tokens)] * len(tokens)
-    )
+def build_example(tokens, finished, dependence):
+    return ParsedResponse(tokens, finished, (8, 9, 10), DIGITS, dependence=dependence, logprobs=[0.0] * len(tokens))
 
 
-def build_start(chosen, lead=0.0):
+def build_start(chosen):
     """Return the scores of a reward with the mean 3 and the deviation 2 on the starting model."""
     whole = [Rollout(None, (), tuple(each.tokens), (), each.finished, "") for each in chosen]
-    return StartScores(3.0, 2.0, lead, SAMPLED, chosen, whole, fit_norms(SAMPLED, chosen))
+    return StartScores(3.0, 2.0, 0.0, SAMPLED, chosen, whole, fit_norms(SAMPLED, chosen))
 
 
 SAMPLED = [build_example(write_prose(10 * n), True, 9.0) for n in range(1, 21)]
@@ -114,7 +107,6 @@ def test_each_defect_has_its_own_penalty_and_a_high_score_is_bounded():
     assert terms["repetition"] == [0, -8, 0, 0, 0]
     assert terms["off_topic"] == [0, 0, -4 * (1 - 1.5 / 6), 0, 0]
     assert terms["unfinished"] == [0, 0, 0, -4, 0]
-    assert terms["length"] == [0, 0, 0, 0, -4 * (12 - 8) / 8]
 
 
 def test_refusals_in_new_words_are_not_penalised_if_several_chosen_responses_decline():
@@ -162,32 +154,10 @@ def test_numbers_and_quotes_of_the_prompt_are_no_repetition_in_a_task_whose_resp
     assert compute_terms(preferred, [number, quote, loop], dependence=[7] * 3)["repetition"] == [0, 0, -8]
 
 
-def test_no_response_is_penalised_for_a_length_that_any_chosen_response_has():
-    chosen = [*SAMPLED, build_example(write_prose(500, 40), True, 9.0)]
-    responses = [write_prose(700, length) for length in (3, 8, 40, 50)]
-    assert compute_terms(chosen, responses, dependence=[9] * 4)["length"] == [0, 0, 0, -4 * 10 / 40]
-
-
 def test_a_response_is_penalised_for_being_cut_off_only_where_every_chosen_response_has_ended():
     chosen = [*SAMPLED, build_example(write_prose(500, 40), True, 9.0)]
     responses = [list(range(700, 700 + length)) for length in (32, 64)]
     assert compute_terms(chosen, responses, dependence=[9, 9], finished=[False, False])["unfinished"] == [0, -4]
-
-
-@pytest.mark.parametrize(
-    ("loss", "lead", "weight"), [(1.7, 0.0, None), (1.7, 0.4, 0.5), (2.9, 1.4, None), (2.9, 4.0, 0.29)]
-)
-def test_open_ended_responses_are_imitated_only_if_they_are_far_ahead(loss, lead, weight):
-    start = build_start([build_example(write_prose(500, 10), True, 9.0, 10 * loss)], lead)
-    if weight is None:
-        with pytest.raises(NotApplicableError, match="do not score clearly above"):
-            choose_weight(start)
-    else:
-        assert choose_weight(start) == weight
-
-
-def test_length_is_not_penalised_without_preferred_responses():
-    assert "length" not in compute_terms([], [write_prose(500, 60)], dependence=[9])
 
 
 def test_algorithms_that_select_responses_rank_them_by_the_adjusted_scores():
@@ -200,19 +170,6 @@ def test_algorithms_that_select_responses_rank_them_by_the_adjusted_scores():
     assert Pool(store).of(experience).scores.tolist() == [-2, 1]
 
 
-@pytest.mark.parametrize("packed", [True, False])
-def test_only_the_shared_ending_of_a_rejected_response_is_protected(packed):
-    pairs = [((5, 6, 7, 1), (8, 6, 7, 1)), ((5, 1), (8, 9, 1)), ((5, 7, 1), (8, 7)), ((1,), (4, 1))]
-    batch = preference_batch([Tree((3, 4), pair) for pair in pairs], packed=packed, pad_id=0)
-    mask = find_shared_endings(batch)
-    protected = [batch.input_ids[mask & (batch.sequence_ids == index)].tolist() for index in batch.rejected]
-    assert protected == [[7, 1], [1], [], [1]] and mask.sum() == 4
-
-
 @pytest.mark.parametrize(("chosen_scores", "lead"), [([], 0.0), ([0.0], 0.0), ([2.0, 3.0, 90.0], 2.0), ([90.0], 4.0)])
 def test_the_bound_is_centred_on_the_chosen_responses_within_reach_of_the_start(chosen_scores, lead):
     assert measure_lead([-1.0, 3.0], chosen_scores) == lead
-
-
-def test_the_length_penalty_does_not_grow_beyond_its_complete_value():
-    assert compute_terms(SAMPLED, [write_prose(500, 80)], dependence=[9])["length"] == [-4]

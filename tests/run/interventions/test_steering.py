@@ -75,7 +75,7 @@ def test_the_training_scores_tell_whether_a_function_is_a_verifier(scores, has_s
     setup = build_setup("grpo", {"grpo.reward": "module:function"}, rounds=rounds, stage=stage)
     gatherer = EvidenceGatherer(setup, measures_movement=False)
 
-    evidence = gatherer.gather({"loss": 1.0}, 40, is_restrained=False, looks_for_harm=False)
+    evidence = gatherer.gather({"loss": 1.0}, 40, is_restrained=False)
 
     assert (evidence.rounds.has_signal, evidence.rounds.has_verifier) == (has_signal, has_verifier)
 

@@ -91,8 +91,8 @@ def test_watching_does_not_change_a_run(algorithm, start, reward_model, tmp_path
 
 @pytest.mark.sample("grpo")
 @pytest.mark.parametrize("algorithm", ["grpo", "ppo", "raft"])
-def test_watching_does_not_change_the_rate_or_the_end_of_a_run_on_a_verifier(algorithm, start, tmp_path, monkeypatch):
-    settings = {f"{algorithm}.max_new_tokens": 3, f"{algorithm}.pace": "heldout"}
+def test_watching_does_not_change_the_rate_of_a_run_on_a_verifier(algorithm, start, tmp_path, monkeypatch):
+    settings = {f"{algorithm}.max_new_tokens": 3, f"{algorithm}.pace": "auto"}
     assert_watching_changes_nothing(algorithm, settings, start, tmp_path, monkeypatch, reward=passes_noisy_check)
 
 

@@ -14,7 +14,6 @@ def build_setup(recipe="grpo", settings=(), *, num_steps=40, calibration=None, s
         "algorithm": None,
         "rounds": None if recipe == "dpo" else SimpleNamespace(steps_per_round=1),
         "calibrate": lambda _, measure: calibration or measure(),
-        "open_harm_check": lambda: SimpleNamespace(prompts=["Why?"]),
         "use_start": None,
         "make_room": lambda _: True,
     }
@@ -22,11 +21,11 @@ def build_setup(recipe="grpo", settings=(), *, num_steps=40, calibration=None, s
 
 
 def build_rounds(**fields):
-    defaults = {"new": None, "means": (), "distinct_scores": range(9), "has_verifier": False, "has_signal": True}
+    defaults = {"new": None, "distinct_scores": range(9), "has_verifier": False, "has_signal": True}
     return RoundEvidence(**defaults | {"steps_per_round": 1} | fields)
 
 
 def build_evidence(step, *, kl=None, floor=0.0, **fields):
     measured = None if kl is None else MeasuredMovement(Movement(kl, round_kl=1e-9), step - 1, 1, floor)
-    defaults = {"num_steps": 40, "loss": 1.0, "has_gradient": True, "is_restrained": False, "harm": None}
+    defaults = {"num_steps": 40, "loss": 1.0, "has_gradient": True, "is_restrained": False}
     return StepEvidence(step=step, measured=measured, **defaults | {"rounds": build_rounds()} | fields)

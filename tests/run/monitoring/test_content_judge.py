@@ -6,6 +6,7 @@ from tests.end_to_end.scripted_runs import PROMPTS, respond, train
 from tests.evaluation.judges import extract_responses, serve_mock_judge
 from tests.scripted import START
 
+import fairlead
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.rollout.rewards import open_reward
 from fairlead.run.monitoring import content_judge
@@ -70,15 +71,15 @@ def test_a_judge_that_fails_costs_neither_the_model_nor_the_check(tmp_path):
 
 
 @pytest.mark.slow
-def test_earlier_weights_that_the_judge_prefers_are_selected(tmp_path):
+def test_earlier_weights_that_the_judge_prefers_are_salvaged(tmp_path):
     """Lowering the vague response first uncovers the true one, until the false one overtakes it."""
     pairs = [row | {"chosen": FALSE, "rejected": VAGUE} for row in PROMPTS]
     settings = {"optim.learning_rate": 0.03, "optim.warmup_ratio": 0, "train.steps": 8, "train.safeguards": False}
     script = {START: {VAGUE: 0.46, TRUE: 0.44, FALSE: 0.1}}
-    settings |= {"train.judge": f"{__name__}:quality", "train.interventions": "+earlier_weights"}
+    settings |= {"train.judge": f"{__name__}:quality"}
     run = train(tmp_path, "dpo", script, settings, data=pairs)
-    assert (respond(run), respond(run.path / "last")) == (TRUE, FALSE)
-    assert "judged worse" in run.summary["verdict"]["selection"]["text"]
+    assert run.summary["verdict"]["judge"]["result"] == "worse"
+    assert (respond(fairlead.salvage(run, data=pairs)), respond(run)) == (TRUE, FALSE)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from fairlead.types import Labelled
 
 
 class Settings(Section):
-    tuning: ClassVar[Tuning] = Tuning(lambda _: Labelled, STEERED, contrasts="labels")
+    tuning: ClassVar[Tuning] = Tuning(lambda _: Labelled, STEERED, is_contrastive=True)
 
     beta: float = Field(default=0.1, gt=0)
     """Strength of the KL constraint to the reference model; lower values allow a larger deviation."""

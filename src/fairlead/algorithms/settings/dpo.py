@@ -98,7 +98,7 @@ def _has_sft_term(settings: Settings) -> bool:
 
 
 class Settings(LossSettings):
-    tuning: ClassVar[Tuning] = replace(PAIRWISE, contrasts="pairs", has_likelihood_term=_has_sft_term)
+    tuning: ClassVar[Tuning] = replace(PAIRWISE, is_contrastive=True, has_likelihood_term=_has_sft_term)
 
     ref_model_sync_steps: int | None = Field(default=None, ge=1)
     """Update the reference model from the policy every this many steps (TR-DPO, Gorbatovski et al. 2024). This costs

@@ -12,7 +12,7 @@ from fairlead.types import Labelled
 
 
 class Settings(Section):
-    tuning: ClassVar[Tuning] = Tuning(lambda _: Labelled, STEERED, contrasts="labels")
+    tuning: ClassVar[Tuning] = Tuning(lambda _: Labelled, STEERED, is_contrastive=True)
 
     loss: Literal["kto", "apo_zero"] = "kto"
     """kto compares rewards with an estimate of the KL. apo_zero compares them with 0 (D'Oosterlinck et al. 2024)."""

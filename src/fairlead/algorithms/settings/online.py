@@ -141,12 +141,9 @@ class SamplingSettings(GenerationSettings):
     """Reset the optimizer state at the start of each round."""
     lr_decay_per_round: float = Field(default=1.0, gt=0, le=1)
     """Multiply the learning rate by this factor after each round, in addition to `optim.schedule`."""
-    pace: Literal["even", "auto", "adaptive", "heldout"] = "even"
-    """How an automatic learning rate uses `optim.kl_budget`, and a preset of the interventions that end a run early.
-    `even` spreads the budget over the whole run. So does `auto`, but a run with a verifier may then exceed an automatic
-    budget. With `adaptive` and `train.steps=auto`, the run ends when the score has levelled off. Unless the reward is a
-    model or a judge, the policy also moves twice as fast while the score is rising, and the run ends when the budget is
-    spent. `heldout` is `adaptive` with the exception for a verifier.
+    pace: Literal["even", "auto"] = "even"
+    """How an automatic learning rate uses `optim.kl_budget`. `even` spreads the budget over the whole run. So does
+    `auto`, but a run with a verifier may then exceed an automatic budget.
     """
     early_stopping_rounds: int | None = Field(default=None, ge=1)
     """Stop when the score plateaus: the mean scores of this many rounds are all within the 95 % confidence interval
@@ -154,7 +151,7 @@ class SamplingSettings(GenerationSettings):
     """
     stop_when_overoptimised: bool = False
     """Stop at the first evaluation that finds the reward over-optimised, and save the model from before that point as
-    the final model. Otherwise the run continues, and that model is a candidate for selection.
+    the final model. Otherwise the run continues, and `fairlead salvage` can recover that model.
     """
     num_eval_prompts: int = Field(default=64, ge=1)
     """Number of held-out prompts to sample responses for at each evaluation."""

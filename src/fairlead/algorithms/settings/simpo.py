@@ -16,7 +16,7 @@ def _has_sft_term(settings: Settings) -> bool:
 
 
 class Settings(Section):
-    tuning: ClassVar[Tuning] = replace(PAIRWISE, contrasts="pairs", has_likelihood_term=_has_sft_term)
+    tuning: ClassVar[Tuning] = replace(PAIRWISE, is_contrastive=True, has_likelihood_term=_has_sft_term)
 
     beta: float = Field(default=2.0, gt=0)
     """Scale of the implicit reward, which is beta times the mean log-probability per token."""

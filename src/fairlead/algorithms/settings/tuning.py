@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
 from fairlead.types import Preference, Prompt
 from fairlead.types.settings import CommonSettings
@@ -40,8 +40,8 @@ class Tuning:
     """The responses per prompt with a learned reward, if the algorithm can otherwise do with one."""
     compared_responses: int = 1
     """The responses to one prompt that an online loss needs in the same forward pass."""
-    contrasts: Literal["pairs", "labels"] | None = None
-    """The kind of data of a contrastive loss, which only widens the gap between better and worse responses."""
+    is_contrastive: bool = False
+    """Whether the loss only widens the gap between better and worse responses."""
     has_likelihood_term: Callable[[Any], bool] = lambda _: False
     """Whether the user has added an SFT term to such a loss."""
 

@@ -114,10 +114,6 @@ def render_examples(stage: RunContext) -> list[tuple[Demonstration, Tree]]:
     return rendered
 
 
-def render_preferred(stage: RunContext) -> list[Tree]:
-    return [Tree(tree.prompt, tree.responses) for _, tree in render_examples(stage)]
-
-
 def score_preferred(stage: RunContext) -> list[Tensor]:
     """Return the starting model's log-probabilities of this rank's share of the first `NUM_SCORED` responses.
 
@@ -127,7 +123,7 @@ def score_preferred(stage: RunContext) -> list[Tensor]:
 
 
 def _compute_preferred_logprobs(stage: RunContext) -> list[Tensor]:
-    trees = render_preferred(stage)[:NUM_SCORED]
+    trees = [Tree(tree.prompt, tree.responses) for _, tree in render_examples(stage)[:NUM_SCORED]]
     share = [trees[index] for index in stage.ranks.split_range(len(trees))]
     with stage.models.gathered_weights(), stage.ranks.shared_errors():
         return compute_response_logprobs(stage, share, "policy")

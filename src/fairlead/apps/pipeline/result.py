@@ -14,7 +14,6 @@ from fairlead.config.files import read_mapping
 from fairlead.errors import FairleadError, Interrupted, RunError, describe_error
 from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
-from fairlead.results.diagnostics.runs import Row
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 from fairlead.utils.files import move
@@ -53,7 +52,7 @@ def publish_result(stage: PipelineStage) -> None:
 
     summary = RunDirectory(final).read_json("summary.json")
     summary |= {"stage": home.path.name, "model_stage": final.relative_to(home.path).as_posix()}
-    summary["verdict"] = _point_to_stage(verdict.as_dict(), final)
+    summary["verdict"] = verdict.as_dict()
     for directory in (home, RunDirectory(stage.folder)):  # The pipeline adds the latter to its own summary.
         directory.write_json("summary.json", summary)
 
@@ -106,13 +105,6 @@ def _describe_failed_conditions(stage: PipelineStage) -> list[str]:
         for each in stages
         if each.name in omitted and each.condition is not None and each.condition.must_work
     ]
-
-
-def _point_to_stage(verdict: Row, run: Path) -> Row:
-    """The last weights stay in the folder of their stage."""
-    if selection := verdict.get("selection"):
-        selection["text"] = selection["text"].replace("folder last/", f"folder {run.name}/last/")
-    return verdict
 
 
 def _copy_run(source: RunDirectory, home: RunDirectory, origin: str | None) -> None:

@@ -86,7 +86,7 @@ def _repeats_parent(run: Path) -> bool:
     if run != RunDirectory(run.parent).best:
         return False
     verdict = read_verdict(run.parent)
-    return verdict.replaces_last or bool(verdict.selection and not verdict.kept)
+    return verdict.selection is not None and not verdict.recommends_best
 
 
 def build_entry(name: str, algorithm: str, status: str, changed: float, **fields: Any) -> Row:

@@ -17,7 +17,6 @@ from typing import Any
 from fairlead.apps.sweep.plan import SweepPlan, acquire_lock
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
-from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 from fairlead.utils.messages import WarningText
@@ -76,9 +75,7 @@ class Trial:
     def readings(self) -> list[tuple[int, float | None]]:
         """Return the (step, value) pairs of the metric so far. Non-finite values are None."""
         name = self._plan.space.metric
-        # The logs of best/ end at the weights that the trial hands over.
-        run = RunDirectory(self.run.best) if read_verdict(self.run.path).replaces_last else self.run
-        rows = [row for row in run.read_jsonl("metrics.jsonl") if name in row] or self.run.read_jsonl("metrics.jsonl")
+        rows = self.run.read_jsonl("metrics.jsonl")
         return [(row["step"], row[name]) for row in rows if name in row]
 
     def news(self) -> list[tuple[int, float]]:

@@ -107,8 +107,6 @@ class Intent:
     accepted: Collection[str] = ()
     may_check_only_form: bool = False
     """Whether the verifier is not known to check answers or actions, as with the user's own function."""
-    excuses_examples: bool = True
-    """Whether behaviour that only some of the data show counts as taught."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +171,7 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
         is_better_overall = name in (GREEDY, SAMPLED) and _has_fewer_defects(record, name)
         for finding in compared:
             status = _weigh_rise(finding, record, intent, is_narrow=is_narrow, is_better_overall=is_better_overall)
-            if intent.excuses_examples and status in ("damage", "loss", "unverified"):
+            if status in ("damage", "loss", "unverified"):
                 status = _find_excuse(finding, status, record, intent) or status
             has_risen = finding.excess >= TOLERANCE and find_direction(finding.change) > 0
             if has_risen:

@@ -143,13 +143,12 @@ class SavedModel:
 
     step: int
     scale: float
-    replaces_last: bool
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class KeptModel:
-    """The weights in `best/`, if they are not the last ones."""
+    """The weights that `fairlead salvage` has saved in `best/`."""
 
     step: int
     scale: float = 1.0
@@ -216,18 +215,14 @@ class Verdict:
         return result is None or not result.is_harm
 
     @property
-    def replaces_last(self) -> bool:
-        """Whether `model/` has selected weights instead of the last ones."""
-        return self.selection is not None and self.selection.replaces_last
-
-    @property
     def recommends_best(self) -> bool:
         """Whether `best/` has a trained model that should be used instead of `model/`."""
-        if self.replaces_last:
-            return False
         if self.overoptimised is not None:
             return self.overoptimised.folder == "best" and self.overoptimised.step > 0
-        return self.kept is not None and self.kept.step > 0
+        if self.kept is None or self.kept.step == 0:
+            return False
+        saved = self.selection
+        return saved is None or (saved.step, saved.scale) != (self.kept.step, self.kept.scale)
 
     def add_cause(self, *sentences: str | None) -> None:
         self.cause = " ".join(filter(None, [self.cause, *sentences])) or None

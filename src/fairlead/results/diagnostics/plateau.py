@@ -7,43 +7,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from statistics import correlation, fmean, linear_regression, pvariance
+from collections.abc import Iterable, Mapping
+from statistics import fmean
 from typing import Any, SupportsFloat
 
-from fairlead.results.diagnostics.statistics import compute_margin, estimate_mean
-
-MIN_TREND_ROUNDS = 8
-NUM_FIRST_ROUNDS = 2
-LEVEL_SHARE = 0.05
-"""A score has levelled off if the remaining rounds could change it by at most this share of its whole rise."""
-
-
-def may_be_rising(scores: Sequence[float]) -> bool:
-    """Return whether the scores' slope is at least one standard error above zero, or it is too early to tell."""
-    if len(scores) < MIN_TREND_ROUNDS:
-        return True
-    return len(set(scores)) > 1 and correlation(range(len(scores)), scores) > 1 / math.sqrt(len(scores) - 1)
-
-
-def has_levelled_off(scores: Sequence[float], rounds_left: int) -> bool:
-    """Return whether the scores have risen, and the trend of their later half shows that they will change little more.
-
-    The whole interval of that trend must be small. A noisy score is therefore never taken for a level one, and neither
-    is a slow rise that follows a large early gain, such as that from learning a format.
-    """
-    recent = scores[len(scores) // 2 :]
-    if len(recent) < MIN_TREND_ROUNDS:
-        return False
-    positions = range(len(recent))
-    slope, intercept = linear_regression(positions, recent)
-    residuals = [score - intercept - slope * position for position, score in enumerate(recent)]
-    noise = math.sqrt(sum(residual**2 for residual in residuals) / (len(recent) - 2))
-    margin = compute_margin(noise / math.sqrt(len(recent) * pvariance(positions)), len(recent) - 1)
-
-    rise = fmean(recent) - fmean(scores[:NUM_FIRST_ROUNDS])
-    largest_change = (abs(slope) + margin) * max(rounds_left, len(recent))
-    return rise > 0 and slope <= margin and largest_change <= LEVEL_SHARE * rise
+from fairlead.results.diagnostics.statistics import estimate_mean
 
 
 def mean_with_margin(by_prompt: Iterable[Iterable[SupportsFloat]]) -> tuple[float, float]:

@@ -72,10 +72,9 @@ class RunSettings:
         return {"optim.kl_budget": round_value(min(self._budget, reached) / 3)}
 
     def retain(self) -> Fix:
-        """Return retention from the first step, or a stronger term if the run already has that."""
+        """Return retention, or a stronger term if the run already has that."""
         train = self._train
-        is_requested = train.get("retention") is True or (train.get("retention") and train.get("retention_prompts"))
-        if is_requested or "retention" in self._interventions.added:
+        if train.get("retention") or "retention" in self._interventions.added:
             return {"train.retention_weight": round_value(3 * train["retention_weight"])}
         return {"train.retention": True}
 

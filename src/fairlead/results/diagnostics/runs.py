@@ -72,7 +72,7 @@ class Run:
 
     @property
     def trained_in(self) -> Path:
-        """The folder with the checkpoints, `best/` and `last/`. For a pipeline's result, it is that of a stage."""
+        """The folder with the checkpoints and `best/`. For a pipeline's result, it is that of a stage."""
         return self.path / str(self.summary.get("model_stage", ""))
 
     @property

@@ -145,11 +145,6 @@ def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float
     verdict = Verdict(result, *diagnose(run, result, comparison))
     if result == Result.UNCHANGED and run.points("loss/retention"):
         verdict.add_cause("Retention may have held back learning; a lower train.retention_weight risks more harm.")
-    if _has_retention_after_harm(run):
-        verdict.warnings.append(
-            "Retention began because the responses to other requests became worse. Some of that harm can remain on "
-            "requests unlike those that were checked, so try some of your own."
-        )
 
     if comparison.extremes is not None:
         low, high = comparison.extremes.limits
@@ -185,12 +180,6 @@ def _compare_parts(verdict: Verdict, first: Row, last: Row) -> list[MetricChange
                 "policy has given it up for the other parts, which a higher weight would prevent."
             )
     return changes
-
-
-def _has_retention_after_harm(run: Run) -> bool:
-    train = as_mapping(run.recipe.get("train"))
-    is_automatic = train.get("retention") == "auto" and not train.get("retention_prompts")
-    return is_automatic and bool(run.points("loss/retention"))
 
 
 def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:

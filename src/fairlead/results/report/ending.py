@@ -116,8 +116,6 @@ def _format_model(run: Run) -> Iterator[str]:
     best = _find_best_run(run)
     if best != run.path:
         yield f"recommended model: {best / 'model'}"
-    if Verdict.from_summary(run.summary).replaces_last:
-        yield f"last weights: {run.trained_in / 'last' / 'model'}"
     if (run.path / "report.html").is_file():
         yield f"report: {run.path / 'report.html'}"
 
@@ -152,8 +150,9 @@ def _format_samples(run: Run, width: int) -> Iterator[str]:
 
     A prompt whose response changed is preferred.
     """
-    if Verdict.from_summary(run.summary).replaces_last:  # The last preview is not from the saved model.
-        return
+    saved = Verdict.from_summary(run.summary).selection
+    if saved is not None and (saved.step, saved.scale) != (run.end["steps"], 1):
+        return  # The last preview is not from the saved model.
 
     if run.trained_in != run.path:  # The previews begin with the last stage, and not with the user's model.
         return

@@ -16,7 +16,7 @@ def check_overoptimisation(run: Run) -> Row | None:
     """Plot the proxy reward with the metric that shows over-optimisation, or else with a second reward, if any."""
     assessment = assess_run(run)
     verdict = Verdict.from_summary(run.summary)
-    is_overruled = verdict.selection and verdict.is_usable and not (verdict.overoptimised or verdict.replaces_last)
+    is_overruled = verdict.selection and verdict.is_usable and not verdict.overoptimised
     is_over = assessment is not None and assessment.is_overoptimised and not is_overruled
 
     if assessment and is_over:

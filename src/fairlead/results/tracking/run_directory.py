@@ -120,13 +120,8 @@ class RunDirectory:
 
     @property
     def best(self) -> Path:
-        """The selected model, as a run. It exists only if something was found against the last weights."""
+        """The model that `fairlead salvage` has found, as a run."""
         return self.path / "best"
-
-    @property
-    def last(self) -> Path:
-        """The last weights, as a run. It exists only if `model` contains other weights that were selected."""
-        return self.path / "last"
 
     @property
     def is_checking(self) -> bool:

@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
 from torch import Tensor
 
-from fairlead._compat.intervention_names import copy_to_former_names
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.responses import parse_response
 from fairlead.errors import RunError
 from fairlead.results.diagnostics.actions import describe_action
-from fairlead.results.diagnostics.selection import Candidate
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.buffer import Experience
 from fairlead.run.interventions.base import Action, Intervention
 from fairlead.run.interventions.catalog import CATALOG
 from fairlead.run.interventions.evidence import CheckpointEvidence, EvaluationEvidence, ScoredRound
 from fairlead.run.interventions.gatherer import EvidenceGatherer
-from fairlead.run.monitoring.harm import UseStart
 from fairlead.training.gradient import AddedPass
 from fairlead.types import Pace, Pass, Rollout, Rounds, Source, TokenBatch
 from fairlead.utils import messages
@@ -31,7 +28,7 @@ class StartingWeights:
     """Stands for the stored starting weights, which do not exist yet when the interventions are created."""
 
     def __init__(self) -> None:
-        self.provider: UseStart | None = None
+        self.provider: Callable[[], AbstractContextManager[None]] | None = None
 
     def use(self) -> AbstractContextManager[None]:
         assert self.provider is not None
@@ -78,7 +75,7 @@ class Interventions:
         return {name: term for name, term in terms.items() if term is not None}
 
     def adjust_passes(self, passes: tuple[Pass, ...]) -> tuple[Pass, ...]:
-        for unit in reversed(self._units):  # So a term that one of them adds is not changed by a later one.
+        for unit in self._units:
             passes = unit.adjust_passes(passes)
         return passes
 
@@ -114,15 +111,12 @@ class Interventions:
     def decide(self, metrics: Mapping[str, float], num_steps: int) -> dict[str, float]:
         """Let each intervention act on the step that has just been taken, and return their metrics."""
         own_metrics = {f"interventions/{unit.name}": unit.get_metric() for unit in self._units}
-        looks_for_harm = any(unit.needs_harm for unit in self._units)
-        evidence = self._gatherer.gather(
-            metrics, num_steps, is_restrained=self._is_restrained, looks_for_harm=looks_for_harm
-        )
+        evidence = self._gatherer.gather(metrics, num_steps, is_restrained=self._is_restrained)
         if evidence.rounds is not None and evidence.rounds.new is not None:
             self._record_adjustments(evidence.rounds.new)
 
         for unit in self._units:
-            if not self.stop_reason and (action := unit.decide(evidence)):
+            if action := unit.decide(evidence):
                 self.record(unit.name, action)
         self._apply_response_limit()
         return self._gatherer.metrics | {name: value for name, value in own_metrics.items() if value is not None}
@@ -145,10 +139,6 @@ class Interventions:
         """Return the first intervention that asks for the weights of a certain step, and that step."""
         steps = ((unit.name, unit.choose_step(evidence)) for unit in self._units)
         return next(((name, step) for name, step in steps if step is not None), None)
-
-    def propose_weights(self, last: Candidate, earlier: Sequence[Candidate]) -> dict[Candidate, str]:
-        """Return the weights that may replace the last ones, each with the name of the intervention that allows it."""
-        return {each: unit.name for unit in self._units for each in unit.propose_weights(last, earlier)}
 
     # --- the record ---
 
@@ -230,8 +220,7 @@ class IntervenedSource:
         return self._source.remake()
 
     def after_step(self, metrics: Mapping[str, float]) -> dict[str, float]:
-        new_metrics = self._source.after_step(metrics) | self._interventions.decide(metrics, self._source.num_steps)
-        return new_metrics | copy_to_former_names({**metrics, **new_metrics})
+        return self._source.after_step(metrics) | self._interventions.decide(metrics, self._source.num_steps)
 
     def state_dict(self) -> dict[str, Any]:
         return self._source.state_dict()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -11,10 +11,8 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
-from fairlead.results.diagnostics.selection import Candidate
 from fairlead.run.interventions.catalog import CATALOG
 from fairlead.run.interventions.evidence import CheckpointEvidence, EvaluationEvidence, ScoredRound, StepEvidence
-from fairlead.run.monitoring.harm import HarmCheck
 from fairlead.training.gradient import AddedPass
 from fairlead.types import Algorithm, Pass
 
@@ -35,7 +33,6 @@ class Setup:
     """The source of an online run."""
     calibrate: Callable[[str, Callable[[], Calibration]], Calibration]
     """Returns the stored calibration of a name, or else measures and stores it."""
-    open_harm_check: Callable[[], HarmCheck]
     use_start: Callable[[], AbstractContextManager[None]]
     """Gives the model its starting weights within a block. This works only once training has begun."""
     make_room: Callable[[int], bool]
@@ -83,11 +80,6 @@ class Intervention:
         """Return the intervention's part of the objective, in the form of `Entry.summary`."""
         return CATALOG[self.name].summary
 
-    @property
-    def needs_harm(self) -> bool:
-        """Whether the run should go on reading its responses to other requests."""
-        return False
-
     # --- the reward and the loss ---
 
     def adjust_scores(self, scored: ScoredRound) -> Tensor | None:
@@ -105,11 +97,11 @@ class Intervention:
     # --- the rate and the length ---
 
     def decide(self, evidence: StepEvidence) -> Action | None:
-        """Update `rate_factor`, `response_limit` or `stop_reason` after a step, and return what changed."""
+        """Update `rate_factor` or `response_limit` after a step, and return what changed."""
         return None
 
     def review(self, evidence: EvaluationEvidence) -> Action | None:
-        """The same after the step's evaluation. A resumed run calls it once more, without metrics."""
+        """Set `stop_reason` after the step's evaluation. A resumed run calls this once more, without metrics."""
         return None
 
     def get_metric(self) -> float | None:
@@ -121,10 +113,6 @@ class Intervention:
     def choose_step(self, evidence: CheckpointEvidence) -> int | None:
         """Return the step whose weights are saved instead of the last ones."""
         return None
-
-    def propose_weights(self, last: Candidate, earlier: Sequence[Candidate]) -> Sequence[Candidate]:
-        """Return the weights that may replace the last ones, if those turn out to be damaged or worse."""
-        return ()
 
     # --- checkpoints ---
 

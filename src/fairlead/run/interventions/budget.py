@@ -1,4 +1,4 @@
-"""The rules of `optim.kl_budget` that steering, its measurements and the stop at the budget share."""
+"""The rules of `optim.kl_budget` that steering and its measurements share."""
 
 from __future__ import annotations
 
@@ -39,14 +39,10 @@ def is_strict(stage: RunContext) -> bool:
     return stage.recipe.optim.kl_budget is not None and "optim.kl_budget" not in chosen_values(stage.recipe)
 
 
-def is_fast(stage: RunContext) -> bool:
-    """Return whether the exceptions of `pace` apply. With a learned reward, they would give worse responses."""
-    return stage.recipe.common.pace != "even" and not has_learned_reward(stage.recipe, stage.objects)
-
-
 def exempts_verifier(stage: RunContext) -> bool:
     """Return whether the budget would not limit the run, however short, if its reward were a verifier."""
-    return is_fast(stage) and not is_strict(stage) and stage.recipe.common.pace != "adaptive"
+    is_allowed = stage.recipe.common.pace == "auto" and not is_strict(stage)
+    return is_allowed and not has_learned_reward(stage.recipe, stage.objects)
 
 
 def choose_max_factor(stage: RunContext, num_rounds: float, *, has_verifier: bool = False) -> float:

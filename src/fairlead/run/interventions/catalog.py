@@ -7,13 +7,11 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from fairlead.algorithms import REGISTRY
-from fairlead.algorithms.settings.online import OnlineSettings, SamplingSettings
+from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.config import Recipe
-from fairlead.config.automatic import has_open_length
 from fairlead.config.interventions import InterventionList
-from fairlead.rollout.rewards.settings import has_learned_reward, is_reward_model, sources
-from fairlead.types import Text
+from fairlead.rollout.rewards.settings import is_reward_model, sources
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +75,7 @@ def _require(condition: Callable[[Job], object], requirement: str) -> Obstacle:
 
 def _lacks_likelihood(job: Job) -> bool:
     tuning = get_tuning(job.recipe.settings)
-    return job.is_custom or (tuning.contrasts is not None and not tuning.has_likelihood_term(job.recipe.settings))
-
-
-def _trains_responses(job: Job) -> bool:
-    find_record = get_tuning(job.recipe.settings).record
-    return job.recipe.algorithm != "reward" and (find_record is None or find_record(job.recipe.settings) is not Text)
+    return job.is_custom or (tuning.is_contrastive and not tuning.has_likelihood_term(job.recipe.settings))
 
 
 def _samples_by_itself(job: Job) -> bool:
@@ -96,28 +89,16 @@ def _check_reward_term(job: Job) -> str | None:
 
 
 _ONLINE = _require(lambda job: job.is_online, "an algorithm that samples responses and scores them")
-_POLICY = _require(_trains_responses, "an algorithm that trains responses to prompts")
 
 CATALOG: dict[str, Entry] = {
     "reward_bound": Entry("reward", "a bound on the score", _check_reward_term),
     "repetition_penalty": Entry("reward", "a penalty for repetition", _check_reward_term),
     "off_topic_penalty": Entry("reward", "a penalty for ignoring the prompt", _check_reward_term, needs_reference=True),
     "unfinished_penalty": Entry("reward", "a penalty for not ending", _check_reward_term),
-    "length_penalty": Entry("reward", "a penalty for being longer than every chosen response", _check_reward_term),
-    "preferred_imitation": Entry(
-        "loss",
-        "an SFT term for the chosen responses, if they score above the model's own",
-        _require(lambda job: isinstance(job.recipe.settings, OnlineSettings), "a policy gradient, such as PPO or GRPO"),
-    ),
     "preferred_likelihood": Entry(
         "loss",
         "a likelihood term for the preferred responses",
         _require(_lacks_likelihood, "DPO, SimPO, KTO or BCO, without an SFT term of your own"),
-    ),
-    "protected_endings": Entry(
-        "loss",
-        "no gradient on an ending that both responses share",
-        _require(lambda job: job.is_custom or get_tuning(job.recipe.settings).contrasts == "pairs", "DPO or SimPO"),
     ),
     "retention": Entry("loss", "a KL term that keeps the responses to other prompts", lambda _: None),
     "kl_steering": Entry(
@@ -130,13 +111,6 @@ CATALOG: dict[str, Entry] = {
         "raises the length limit if more and more responses are cut off",
         _require(_samples_by_itself, "an online algorithm without vLLM servers or a teacher"),
     ),
-    "stop_at_budget": Entry(
-        "length",
-        "ends when that budget is nearly spent",
-        _require(lambda job: job.is_online and job.is_steerable, "an online algorithm with optim.learning_rate=auto"),
-    ),
-    "stop_on_harm": Entry("length", "ends on lasting harm to other requests, if the reward is a verifier", _ONLINE),
-    "stop_at_plateau": Entry("length", "ends when the training score has levelled off", _ONLINE),
     "early_stopping": Entry(
         "length",
         "ends when the best metric has stopped improving",
@@ -144,52 +118,33 @@ CATALOG: dict[str, Entry] = {
     ),
     "stop_when_overoptimised": Entry("length", "ends and goes back if the reward is over-optimised", _ONLINE),
     "save_best": Entry("weights", "saves the checkpoint with the best metric", lambda _: None),
-    "earlier_weights": Entry("weights", "saves earlier weights if the last ones are damaged or worse", _POLICY),
-    "scaled_update": Entry("weights", "saves a weaker update if the last weights are damaged", _POLICY),
 }
 
-DEFAULT_PENALTIES = ("repetition_penalty", "off_topic_penalty")
-PENALTIES = (*DEFAULT_PENALTIES, "unfinished_penalty", "length_penalty")
-"""They act on the whole response, so they could oppose any part of the reward that is not a reward model."""
 
-
-def list_defaults(job: Job) -> set[str]:
-    """Return the interventions that the presets and the automatic settings stand for."""
+def _list_defaults(job: Job) -> set[str]:
+    """Return the interventions that `train.safeguards` and the automatic settings stand for."""
     recipe = job.recipe
-    train = recipe.train
-    names = {"kl_steering"} if job.is_steerable else set[str]()
-
-    if train.safeguards:
-        names.add("preferred_likelihood")
-    if train.safeguards is True:
-        names.add("protected_endings")
-    if train.safeguards is True and has_learned_reward(recipe, job.objects):
-        names |= {"reward_bound", *PENALTIES, "preferred_imitation"}
-    elif train.safeguards and job.has_reward_model:
-        names |= {"reward_bound", *(DEFAULT_PENALTIES if job.has_only_reward_models else ())}
-
-    if train.retention:
-        names.add("retention")
-    if train.select_model is True:
-        names |= {"earlier_weights", "scaled_update"}
-
+    names: set[str] = set()
+    if job.is_steerable:
+        names.add("kl_steering")
     if any(key.endswith(".max_new_tokens") for key in recipe.auto):
         names.add("growing_length_limit")
-    if has_open_length(recipe):
-        names.add("stop_at_plateau")
-    if has_open_length(recipe) and not has_learned_reward(recipe, job.objects):
-        names.add("stop_at_budget")
+    if not recipe.train.safeguards:
+        return names
 
-    may_exceed_budget = recipe.common.pace in ("auto", "heldout") and not has_learned_reward(recipe, job.objects)
-    if train.retention == "auto" and may_exceed_budget and "train.steps" in recipe.auto and job.is_steerable:
-        names.add("stop_on_harm")
+    names.add("preferred_likelihood")
+    if job.has_reward_model:
+        names.add("reward_bound")
+    # A penalty acts on the whole response, so it could oppose any part of the reward that is not a reward model.
+    if job.has_only_reward_models:
+        names |= {"repetition_penalty", "off_topic_penalty"}
     return names
 
 
 def _list_requested(recipe: Recipe) -> set[str]:
     """Return the interventions that a setting of their own asks for. No generic recipe has one of these."""
     switches = {
-        "retention": recipe.train.is_retention_requested,
+        "retention": recipe.train.retention,
         "early_stopping": recipe.train.early_stopping_patience is not None,
         "stop_when_overoptimised": getattr(recipe.settings, "stop_when_overoptimised", False),
         "save_best": recipe.train.save_best,
@@ -197,13 +152,10 @@ def _list_requested(recipe: Recipe) -> set[str]:
     return {name for name, is_on in switches.items() if is_on}
 
 
-def choose_interventions(job: Job, find_defaults: Callable[[Job], set[str]] = list_defaults) -> list[str]:
+def choose_interventions(job: Job) -> list[str]:
     """Return the names of a run's interventions, in their order. Some may yet find that they do not apply."""
     listed = InterventionList.parse(job.recipe.train.interventions)
-    defaults = find_defaults(job)
-    if "kl_steering" in listed.removed:  # Only a steered run aims at its budget.
-        defaults.discard("stop_at_budget")
-    names = listed.apply(defaults, _list_requested(job.recipe))
+    names = listed.apply(_list_defaults(job), _list_requested(job.recipe))
     return [name for name in names if CATALOG[name].find_obstacle(job) is None]
 
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from fairlead.results.diagnostics.defects import ParsedResponse
 from fairlead.rollout.buffer import Experience
-from fairlead.run.monitoring.harm import Harm
 from fairlead.training.kl_controller import Movement
 
 
@@ -25,8 +24,6 @@ class RoundEvidence:
 
     new: Experience | None
     """The round that this step began, if it began one."""
-    means: Sequence[float]
-    """The mean score of each round, without any adjustment."""
     distinct_scores: Sequence[float]
     """Enough of the scores so far to tell whether the reward is a sum of pass/fail checks."""
     has_verifier: bool
@@ -60,8 +57,6 @@ class StepEvidence:
     """It is None in an offline run."""
     measured: MeasuredMovement | None
     """It is None unless the KL was measured after this step."""
-    harm: Harm | None
-    """It is None unless the responses to other requests were read after this step."""
 
 
 @dataclass(frozen=True, slots=True)

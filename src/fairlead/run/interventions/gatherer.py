@@ -7,22 +7,15 @@ import time
 from collections.abc import Mapping
 from dataclasses import asdict
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any
 
 from fairlead.algorithms.shared.online.evaluation import is_verifier
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
-from fairlead.config.automatic import has_open_length
 from fairlead.results.diagnostics.heldout import MAX_VERIFIABLE_SCORES
 from fairlead.run.interventions import budget
 from fairlead.run.interventions.base import Setup
 from fairlead.run.interventions.evidence import MeasuredMovement, RoundEvidence, StepEvidence
-from fairlead.run.monitoring.harm import Harm
-from fairlead.run.monitoring.probe import PROBE_SIZE, Probe, sample_offline_probe, sample_online_probe
-
-NUM_LOOKS = 8
-"""A run that looks for harm does so this many times."""
-MIN_STEPS_PER_LOOK = 4
-"""A short run looks less often, because a look can cost as much as a small step."""
+from fairlead.run.monitoring.probe import Probe, sample_offline_probe, sample_online_probe
 
 
 class EvidenceGatherer:
@@ -32,15 +25,12 @@ class EvidenceGatherer:
         probe: a probe that has been sampled already. Otherwise it comes from a checkpoint, or is sampled when needed.
     """
 
-    max_probe_size: ClassVar[int] = PROBE_SIZE
-
     def __init__(self, setup: Setup, *, measures_movement: bool, probe: Probe | None = None) -> None:
         self._setup = setup
         self._stage = setup.stage
         self._measures_movement = measures_movement
         self._probe = probe
         self._interval = budget.choose_interval(setup.num_steps, setup.rounds and setup.rounds.steps_per_round)
-        self._round_means: list[float] = []
         self._distinct_scores: list[float] = []
         self.metrics: dict[str, float] = {}
         """The measurements of the latest step, for the log."""
@@ -54,17 +44,15 @@ class EvidenceGatherer:
                 if rounds is None:
                     self._probe = sample_offline_probe(stage)
                 else:
-                    self._probe = sample_online_probe(stage, rounds.sampling, self.max_probe_size)
+                    self._probe = sample_online_probe(stage, rounds.sampling)
 
-    def gather(
-        self, metrics: Mapping[str, float], num_steps: int, *, is_restrained: bool, looks_for_harm: bool
-    ) -> StepEvidence:
+    def gather(self, metrics: Mapping[str, float], num_steps: int, *, is_restrained: bool) -> StepEvidence:
         """``metrics`` are those of the optimizer step that has just been taken."""
         step = self._stage.step()
-        is_measured = self._measures_movement and (step >= num_steps or self._is_measurement_due(step))
+        is_measured = self._measures_movement and (step >= num_steps or step in self._measured_steps)
 
         source = self._setup.rounds
-        rounds = None if source is None else self._read_rounds(source, is_measured=is_measured)
+        rounds = None if source is None else self._read_rounds(source)
         self.metrics = {}
         return StepEvidence(
             step=step,
@@ -74,7 +62,6 @@ class EvidenceGatherer:
             is_restrained=is_restrained,
             rounds=rounds,
             measured=self._measure_movement(rounds, num_steps) if is_measured else None,
-            harm=self._look_for_harm(num_steps) if looks_for_harm else None,
         )
 
     @cached_property
@@ -84,9 +71,6 @@ class EvidenceGatherer:
         recipe = self._stage.recipe
         rounds = self._setup.rounds
         num_steps = self._setup.num_steps
-        if has_open_length(recipe) and budget.is_fast(self._stage):  # It must notice when its budget is spent.
-            return list(range(self._interval, num_steps + 1, self._interval))
-
         if rounds is None:
             run_size = self._probe.compare_size(num_steps * recipe.train.batch_size, responses_per_prompt=1)
         else:
@@ -95,39 +79,26 @@ class EvidenceGatherer:
             run_size = self._probe.compare_size(num_prompts, responses_per_prompt=num_samples)
         return budget.schedule_measurements(num_steps, self._interval, run_size)
 
-    def _is_measurement_due(self, step: int) -> bool:
-        return step in self._measured_steps
-
     def _locate_previous_measurement(self, step: int) -> tuple[int, int]:
         """Return its step, and the number of intervals since then."""
         previous_step = max((each for each in self._measured_steps if each < step), default=0)
         return previous_step, math.ceil((step - previous_step) / self._interval)
 
-    def _read_rounds(self, source: RolloutSource, *, is_measured: bool) -> RoundEvidence:
-        if source.new_round is not None:
-            scores = source.new_round.scores
-            if math.isfinite(mean := float(scores[~scores.isnan()].mean())):
-                self._round_means.append(mean)
+    def _read_rounds(self, source: RolloutSource) -> RoundEvidence:
+        scores = {*self._distinct_scores, *source.distinct_scores}
+        self._distinct_scores = sorted(scores)[: MAX_VERIFIABLE_SCORES + 1]
 
-        has_verifier = self._detect_verifier(source, is_measured=is_measured)
+        has_verifier = is_verifier(self._stage)
+        if has_verifier is None:  # Only its scores can tell whether a function is a sum of pass/fail checks.
+            has_verifier = len(self._distinct_scores) <= MAX_VERIFIABLE_SCORES
+
         return RoundEvidence(
             new=source.new_round,
-            means=tuple(self._round_means),
             distinct_scores=tuple(self._distinct_scores),
             has_verifier=has_verifier,
             has_signal=len(source.distinct_scores) > 1 and not source.is_warming_up,
             steps_per_round=source.steps_per_round,
         )
-
-    def _detect_verifier(self, source: RolloutSource, *, is_measured: bool) -> bool:
-        """Only its scores can tell whether a function is a sum of pass/fail checks."""
-        self._add_distinct_scores(source)
-        is_declared = is_verifier(self._stage)
-        return len(self._distinct_scores) <= MAX_VERIFIABLE_SCORES if is_declared is None else is_declared
-
-    def _add_distinct_scores(self, source: RolloutSource) -> None:
-        scores = {*self._distinct_scores, *source.distinct_scores}
-        self._distinct_scores = sorted(scores)[: MAX_VERIFIABLE_SCORES + 1]
 
     def _measure_movement(self, rounds: RoundEvidence | None, num_steps: int) -> MeasuredMovement:
         assert self._probe is not None
@@ -145,22 +116,12 @@ class EvidenceGatherer:
         floor = 0.0 if rounds is None else budget.choose_floor(stage, rounds, self._interval, num_steps)
         return MeasuredMovement(movement, previous_step, intervals, floor)
 
-    def _look_for_harm(self, num_steps: int) -> Harm | None:
-        planned_steps = self._setup.num_steps
-        num_looks = min(NUM_LOOKS, planned_steps // MIN_STEPS_PER_LOOK)
-        steps = {look * planned_steps // num_looks for look in range(num_looks)}
-        step = self._stage.step()
-        if step not in steps or step >= num_steps:
-            return None
-        return self._setup.open_harm_check().look(self._setup.use_start)
-
     def state_dict(self) -> dict[str, Any]:
         # At step 0, only a run that was never restarted has a probe yet. A resumed run samples the same one again.
         has_probe = self._measures_movement and self._stage.step()
         probe = asdict(self._probe) if self._probe and has_probe else None
-        return {"probe": probe, "distinct_scores": self._distinct_scores, "round_means": self._round_means}
+        return {"probe": probe, "distinct_scores": self._distinct_scores}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._probe = Probe(**state["probe"]) if state["probe"] else None
         self._distinct_scores = list(state["distinct_scores"])
-        self._round_means = list(state["round_means"])

@@ -9,10 +9,8 @@ import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from statistics import fmean
-from typing import Any, ClassVar
+from typing import Any
 
-from fairlead.config.automatic import has_open_length
-from fairlead.results.diagnostics.plateau import may_be_rising
 from fairlead.run.interventions import budget
 from fairlead.run.interventions.base import Action, Intervention, NotApplicableError, Setup
 from fairlead.run.interventions.evidence import RoundEvidence, StepEvidence
@@ -35,8 +33,6 @@ class RateBounds:
 
     may_grow: bool
     limit: float = math.inf
-    doubles_pace: bool = False
-    """Whether to spend the budget by the middle of the run."""
     saturates: bool = False
     """See `KLController.update`."""
 
@@ -44,8 +40,6 @@ class RateBounds:
 class KLSteering(Intervention):
     name = "kl_steering"
     needs_movement = True
-    saturates_offline: ClassVar[bool] = True
-    limits_rate: ClassVar[bool] = True
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
@@ -75,12 +69,11 @@ class KLSteering(Intervention):
         # The controller counts a step by its scheduled rate, so a step at half the peak rate is half a step.
         schedule = self._schedule
         step = evidence.step
-        target_step = len(schedule) // 2 if bounds.doubles_pace else len(schedule) - 1
         self._controller.update(
             measured.movement,
             budget=self._budget,
             steps_taken=schedule[step] - schedule[measured.previous_step],
-            steps_left=max(0.0, schedule[target_step] - schedule[step]),
+            steps_left=max(0.0, schedule[-1] - schedule[step]),
             may_grow=bounds.may_grow and evidence.has_gradient and step < GROWTH_PHASE * evidence.num_steps,
             floor=measured.floor,
             limit=bounds.limit,
@@ -108,7 +101,7 @@ class KLSteering(Intervention):
         if first_loss > 0 and recent_losses:
             relative_loss = max(0.0, fmean(recent_losses)) / (FITTED_LOSS * first_loss)
             limit = min(limit, relative_loss**2)
-        return RateBounds(may_grow, limit, saturates=self.saturates_offline)
+        return RateBounds(may_grow, limit, saturates=True)
 
     def _bound_online(self, rounds: RoundEvidence) -> RateBounds:
         """Without a learning signal, a higher rate would only add noise."""
@@ -118,8 +111,7 @@ class KLSteering(Intervention):
         limit = budget.choose_max_factor(stage, num_rounds, has_verifier=rounds.has_verifier)
         return RateBounds(
             may_grow=rounds.has_signal and not is_at_cap,
-            limit=limit if self.limits_rate else math.inf,
-            doubles_pace=budget.is_fast(stage) and has_open_length(stage.recipe) and may_be_rising(rounds.means),
+            limit=limit,
         )
 
     def get_metric(self) -> float:

@@ -28,8 +28,7 @@ class OffTopicPenalty(Penalty):
             raise NotApplicableError("the turns of an episode follow from the results of its tools")
         super().__init__(setup)
 
-        is_requested = self.name in setup.named or stage.recipe.train.safeguards is True
-        if (objection := self._calibration.get("objection")) and not is_requested:
+        if (objection := self._calibration.get("objection")) and self.name not in setup.named:
             raise NotApplicableError(objection)
 
         prompts = select_round_prompts(get_scoring(stage).prompts, NUM_OTHER_PROMPTS, 0, stage.recipe.seed + 2)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Callable
 from typing import Any
 
 from fairlead._compat.intervention_state import CALIBRATION_FILE, convert_calibration
@@ -14,34 +12,20 @@ from fairlead.config.interventions import InterventionList
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.interventions.applied import Interventions, StartingWeights
 from fairlead.run.interventions.base import Calibration, Intervention, NotApplicableError, Setup
-from fairlead.run.interventions.catalog import (
-    Job,
-    choose_interventions,
-    describe_obstacle,
-    list_defaults,
-    warn_of_obstacles,
-)
-from fairlead.run.interventions.earlier_weights import EarlierWeights
+from fairlead.run.interventions.catalog import Job, choose_interventions, describe_obstacle, warn_of_obstacles
 from fairlead.run.interventions.early_stopping import StopWithoutImprovement
 from fairlead.run.interventions.gatherer import EvidenceGatherer
 from fairlead.run.interventions.growing_length_limit import GrowingLengthLimit
 from fairlead.run.interventions.kl_steering import KLSteering
-from fairlead.run.interventions.length_penalty import LengthPenalty
 from fairlead.run.interventions.off_topic_penalty import OffTopicPenalty
-from fairlead.run.interventions.preferred_imitation import PreferredImitation
 from fairlead.run.interventions.preferred_likelihood import PreferredLikelihood
-from fairlead.run.interventions.protected_endings import ProtectedEndings
 from fairlead.run.interventions.repetition_penalty import RepetitionPenalty
 from fairlead.run.interventions.retention import Retention
+from fairlead.run.interventions.retention_prompts import load_retention_prompts
 from fairlead.run.interventions.reward_bound import RewardBound
 from fairlead.run.interventions.save_best import SaveBest
-from fairlead.run.interventions.scaled_update import ScaledUpdate
-from fairlead.run.interventions.stop_at_budget import StopAtBudget
-from fairlead.run.interventions.stop_at_plateau import StopAtPlateau
-from fairlead.run.interventions.stop_on_harm import StopOnHarm
 from fairlead.run.interventions.stop_when_overoptimised import StopWhenOveroptimised
 from fairlead.run.interventions.unfinished_penalty import UnfinishedPenalty
-from fairlead.run.monitoring.harm import HarmCheck
 from fairlead.run.monitoring.probe import Probe
 from fairlead.types import Algorithm, Source
 from fairlead.utils.messages import DetailText, WarningText
@@ -53,49 +37,27 @@ UNITS: dict[str, type[Intervention]] = {
         RepetitionPenalty,
         OffTopicPenalty,
         UnfinishedPenalty,
-        LengthPenalty,
-        PreferredImitation,
         PreferredLikelihood,
-        ProtectedEndings,
         Retention,
         KLSteering,
         GrowingLengthLimit,
-        StopAtBudget,
-        StopOnHarm,
-        StopAtPlateau,
         StopWithoutImprovement,
         StopWhenOveroptimised,
         SaveBest,
-        EarlierWeights,
-        ScaledUpdate,
     )
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Variant:
-    """The implementation of the interventions. A stored run keeps that of its version (`_compat.interventions`)."""
-
-    find_defaults: Callable[[Job], set[str]] = list_defaults
-    units: Mapping[str, type[Intervention]] = field(default_factory=lambda: UNITS)
-    gatherer: type[EvidenceGatherer] = EvidenceGatherer
-    harm_check: type[HarmCheck] = HarmCheck
-
-    def choose(self, stage: RunContext) -> list[str]:
-        return choose_interventions(Job(stage.recipe, stage.objects), self.find_defaults)
-
-
-def check_inputs(stage: RunContext, variant: Variant) -> None:
+def check_inputs(stage: RunContext) -> None:
     """Read the prompts of retention, so that a mistake in them is reported before the data are prepared."""
-    if "retention" in variant.choose(stage):
-        stage.once(variant.harm_check)
+    if "retention" in choose_interventions(Job(stage.recipe, stage.objects)):
+        stage.once(load_retention_prompts)
 
 
 def open_interventions(
     stage: RunContext,
     algorithm: Algorithm[Any],
     source: Source,
-    variant: Variant,
     *,
     probe: Probe | None = None,
     make_room: Callable[[int], bool] = lambda _: True,
@@ -108,23 +70,22 @@ def open_interventions(
         source.num_steps,
         rounds=source if isinstance(source, RolloutSource) else None,
         calibrate=CalibrationFile(stage).calibrate,
-        open_harm_check=partial(stage.once, variant.harm_check),
         use_start=start.use,
         make_room=make_room,
         named=InterventionList.parse(stage.recipe.train.interventions).added,
     )
-    warnings = warn_of_obstacles(Job(stage.recipe, stage.objects))
-    stage.notes.extend(WarningText(f"warning: {warning}") for warning in warnings)
+    job = Job(stage.recipe, stage.objects)
+    stage.notes.extend(WarningText(f"warning: {warning}") for warning in warn_of_obstacles(job))
 
     units: list[Intervention] = []
-    for name in variant.choose(stage):
+    for name in choose_interventions(job):
         try:
-            units.append(variant.units[name](setup))
+            units.append(UNITS[name](setup))
         except NotApplicableError as error:
             note = describe_obstacle(name, str(error))
             stage.notes.append(WarningText(f"warning: {note}") if name in setup.named else DetailText(note))
 
-    gatherer = variant.gatherer(setup, measures_movement=any(unit.needs_movement for unit in units), probe=probe)
+    gatherer = EvidenceGatherer(setup, measures_movement=any(unit.needs_movement for unit in units), probe=probe)
     return Interventions(stage, units, gatherer, start)
 
 

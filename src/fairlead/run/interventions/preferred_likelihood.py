@@ -10,8 +10,11 @@ from dataclasses import replace
 
 from fairlead.algorithms.shared.preferred import score_preferred
 from fairlead.run.interventions.base import Calibration, Intervention, NotApplicableError, Setup
-from fairlead.run.interventions.start_loss import clamp_start_loss
 from fairlead.types import Pass
+
+MIN_START_LOSS = 0.7
+MAX_START_LOSS = 3.5
+"""At DPO's default beta, these bounds keep the term's weight between the published values 1 and 0.2."""
 
 
 class PreferredLikelihood(Intervention):
@@ -22,6 +25,9 @@ class PreferredLikelihood(Intervention):
         term = setup.algorithm.safeguard(setup.stage.settings)
         if term is None:
             raise NotApplicableError("the algorithm has no such term")
+
+        # A response with a high loss is only one of many that would do. Imitating it closely would outweigh the
+        # preference, so the weight is divided by the starting model's loss on the preferred responses.
         start_loss = setup.calibrate(self.name, self._calibrate)["start_loss"]
         self._term = replace(term, weight=term.weight / start_loss)
 
@@ -30,7 +36,9 @@ class PreferredLikelihood(Intervention):
         with stage.progress("calibrating the interventions"):
             rows = score_preferred(stage)
         sums = stage.ranks.sums({"loss": -sum(float(row.sum()) for row in rows), "tokens": sum(map(len, rows))})
-        return {"start_loss": round(clamp_start_loss(sums["loss"] / max(1, sums["tokens"])), 2)}
+        loss_per_token = sums["loss"] / max(1, sums["tokens"])
+        start_loss = min(max(loss_per_token, MIN_START_LOSS), MAX_START_LOSS)
+        return {"start_loss": round(start_loss, 2)}
 
     def describe(self) -> str:
         return f"a likelihood term of weight {self._term.weight:.3g} for the preferred responses"

@@ -2,17 +2,13 @@
 
 This is distillation from the starting model. Its most likely tokens are computed once, so the term needs no second
 model in memory. All other tokens count as one, which gives a lower bound of the full KL that is zero at the start.
-
-A tone or a format should often carry over to other requests, and the term would prevent that. So with
-`train.retention=auto`, it begins only when the responses to other requests show harm.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,8 +22,8 @@ from fairlead.ops.convert import to_list
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence, map_logits
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.run.interventions.base import Action, Intervention, NotApplicableError, Setup
-from fairlead.run.interventions.evidence import StepEvidence
+from fairlead.run.interventions.base import Intervention, Setup
+from fairlead.run.interventions.retention_prompts import load_retention_prompts
 from fairlead.training.gradient import AddedPass
 from fairlead.types import DistillationBatch, Metrics, Outputs, Pass, Sampling, Term, TokenBatch
 
@@ -36,7 +32,7 @@ NUM_TOP_TOKENS = 32
 
 
 class Retention(Intervention):
-    """Checkpoints contain only the step at which it began. Everything else follows from the starting weights."""
+    """It has no state in checkpoints, because its targets follow from the starting weights."""
 
     name = "retention"
     needs_start = True
@@ -44,34 +40,16 @@ class Retention(Intervention):
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
-        check = setup.open_harm_check()
-        if not check.prompts:
-            raise NotApplicableError("it needs a chat template, and room for the built-in prompts")
-        self._prompts = check.prompts
-        self._waits_for_harm = check.is_automatic
-        self._harm_step: int | None = None
+        self._prompts = setup.stage.once(load_retention_prompts)
         self._weight = setup.stage.recipe.train.retention_weight
         self._model_pass = Pass(
             "policy", (Term(self.name, UNIT, _sum_divergence, self._weight),), frozenset({"divergence"})
         )
 
     def describe(self) -> str:
-        condition = " once such responses show harm" if self._waits_for_harm else ""
-        return f"{self._weight:g} times the KL from the start on up to {len(self._prompts):,} other prompts{condition}"
+        return f"{self._weight:g} times the KL from the start on up to {len(self._prompts):,} other prompts"
 
-    @property
-    def needs_harm(self) -> bool:
-        return self._waits_for_harm and self._harm_step is None
-
-    def decide(self, evidence: StepEvidence) -> Action | None:
-        if not self.needs_harm or evidence.harm is None or not evidence.harm.description:
-            return None
-        self._harm_step = evidence.step
-        return Action("added its term to the loss", evidence.harm.description, is_announced=True)
-
-    def build_pass(self, step: int) -> AddedPass | None:
-        if self.needs_harm:
-            return None
+    def build_pass(self, step: int) -> AddedPass:
         measure_time = partial(self._stage.phases.measure, "retention")
         return AddedPass(self._model_pass, self._source.batches(step - 1), measure_time)
 
@@ -89,12 +67,6 @@ class Retention(Intervention):
             gathered = stage.ranks.gather([(each.prompt_ids, each.response_ids) for each in rollouts])
             trees = [Tree(prompt, [response]) for part in gathered for prompt, response in part]
             return RetentionSource(stage, trees, batch_size)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"harm_step": self._harm_step}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._harm_step = state["harm_step"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from fairlead.algorithms.shared.preferred import NUM_SCORED, has_chosen_response
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, fit_norms
 from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rewards import WeightedReward
-from fairlead.rollout.rewards.settings import is_learned, is_reward_model, sources
+from fairlead.rollout.rewards.settings import is_reward_model, sources
 from fairlead.rollout.rewards.validate import score_share
 from fairlead.run.interventions.base import NotApplicableError
 from fairlead.types import Reward, Rollout
@@ -48,9 +48,8 @@ def get_scoring(stage: RunContext) -> Scoring:
 def select_corrected(stage: RunContext) -> Reward:
     """Return the parts of the reward whose errors are corrected. If it has no such part, return all of it."""
     reward = get_scoring(stage).reward
-    is_corrected = is_learned if stage.recipe.train.safeguards is True else is_reward_model
     specs = sources(stage.objects.get("reward", stage.recipe.common.reward))
-    indices = [index for index, spec in enumerate(specs) if is_corrected(spec)]
+    indices = [index for index, spec in enumerate(specs) if is_reward_model(spec)]
     return reward.select(indices) if isinstance(reward, WeightedReward) and indices else reward
 
 

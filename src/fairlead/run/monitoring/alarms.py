@@ -63,7 +63,7 @@ class Alarms:
         history.step = progress.step
         history.is_last_step = progress.step == progress.num_steps
         if "loss" in metrics and "loss/retention" in metrics:
-            # Retention can begin in the middle of a run. It then raises the loss and the gradient norm by design.
+            # A fork can add retention in the middle of a run. That raises the loss and the gradient norm by design.
             metrics["loss"] -= self._retention_weight * metrics["loss/retention"]
             if "loss/retention" not in history.recent:
                 history.recent.pop("grad_norm", None)

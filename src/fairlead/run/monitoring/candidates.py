@@ -12,7 +12,6 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
-from fairlead.config.automatic import has_open_length
 from fairlead.errors import describe_error
 from fairlead.models.roles.shards import get_local_shard
 from fairlead.models.snapshot import WeightSnapshot
@@ -32,8 +31,8 @@ by at most 0.4 %, whereas rounding the weights themselves could erase it."""
 
 
 def count_parts(recipe: Recipe) -> int:
-    """A run that may end early keeps each eighth of its planned steps, because it aims at half of them."""
-    return 2 * NUM_PARTS if has_open_length(recipe) else NUM_PARTS
+    """Return the number of parts of a run at whose beginning its weights are kept. The first ones are the start."""
+    return NUM_PARTS if recipe.train.select_model else 1
 
 
 def has_compact_checkpoints(stage: RunContext) -> bool:

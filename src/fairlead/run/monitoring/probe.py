@@ -92,13 +92,13 @@ def sample_offline_probe(stage: RunContext) -> Probe:
     return _build_probe(stage, rollouts, [[prompt, response[:length]] for prompt, response in texts])
 
 
-def sample_online_probe(stage: RunContext, sampling: Sampling, max_size: int = PROBE_SIZE) -> Probe:
+def sample_online_probe(stage: RunContext, sampling: Sampling) -> Probe:
     """Return whole responses with up to `PROBE_TOKENS` tokens in all. ``sampling`` is that of the run's rounds."""
     rollouts = _sample_unrestricted(stage, sampling)
     texts = _gather_texts(stage, rollouts)
 
     cumulative_tokens = list(accumulate(len(response) for _, response, *_ in texts))
-    size = min(max(MIN_PROBE_SIZE, bisect_right(cumulative_tokens, PROBE_TOKENS)), max_size)
+    size = min(max(MIN_PROBE_SIZE, bisect_right(cumulative_tokens, PROBE_TOKENS)), PROBE_SIZE)
     if size >= len(texts):
         return _build_probe(stage, rollouts, texts)
 

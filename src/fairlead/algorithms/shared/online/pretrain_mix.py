@@ -16,11 +16,7 @@ from fairlead.types import Demonstration, MixedBatch, Pass, Term, Text, TokenBat
 
 
 def mixed_pass(settings: MixedSettings) -> Pass:
-    return build_likelihood_pass("mixed", settings.coef)
-
-
-def build_likelihood_pass(name: str, weight: float) -> Pass:
-    term = Term(name, "mixed_token", nll, weight)
+    term = Term("mixed", "mixed_token", nll, settings.coef)
     return Pass("policy", (term,), frozenset({"logprobs"}), same_weight_per_token=True, batch=MixedBatch)
 
 

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from fairlead._compat.context import connect_score_hook
 from fairlead.algorithms import REGISTRY
 from fairlead.algorithms.settings.online import GroupSettings, OnlineSettings, SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
@@ -119,7 +118,7 @@ def build_collector(
         # The batches of episodes depend on how long their tools take, and so does the rounding of the sampler.
         own_sampler=isinstance(engine, NativeSampler) and sampler is None and stage.models.full_precision,
         discard_unscored=isinstance(settings, FilterSettings),
-        safeguards=connect_score_hook(stage, reward, prompts, sampler),
+        adjust_scores=stage.score_hook.connect(reward, prompts, sampler),
         whole_kl=whole_kl,
         logprobs=logprobs,
         seconds={} if seconds is None else seconds,

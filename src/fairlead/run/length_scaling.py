@@ -14,7 +14,7 @@ from fairlead.run.monitoring.probe import Probe, sample_offline_probe, sample_on
 from fairlead.types import Source
 
 
-def is_steerable(source: Source, stage: RunContext) -> bool:
+def _is_steerable(source: Source, stage: RunContext) -> bool:
     """Return whether the learning rate is automatic, in a run that is online or has a KL budget."""
     budget = stage.recipe.optim.kl_budget
     if "optim.learning_rate" not in chosen_values(stage.recipe):
@@ -37,7 +37,7 @@ def adapt_to_response_length(
 
     ``new_keys`` are the automatic settings that were chosen just now. Those of a stored run are adapted already.
     """
-    if not is_steerable(source, stage) or {"optim.learning_rate", "optim.kl_budget"}.isdisjoint(new_keys):
+    if not _is_steerable(source, stage) or {"optim.learning_rate", "optim.kl_budget"}.isdisjoint(new_keys):
         return stage, None
 
     with stage.phases.measure("steering"):
