@@ -218,8 +218,8 @@ class Endpoint:
     def _send(self, request: Callable[[], Any]) -> dict[str, Any]:
         """Return the JSON body of the response.
 
-        The client itself retries briefly and obeys Retry-After. If HTTP 429 persists, this waits longer and lowers the
-        number of concurrent requests.
+        The client retries every transient failure and obeys Retry-After. It has one limit for all failures, so a
+        lasting HTTP 429 goes to the throttle instead, whose pauses lower the concurrency and can be interrupted.
         """
         import openai
 

@@ -1,32 +1,25 @@
-"""HTTP requests through the standard library. Transient failures are retried, and others raise `WebError`."""
+"""HTTP requests through urllib3. Transient failures are retried, and others raise `WebError`."""
 
 from __future__ import annotations
 
-import itertools
 import socket
 import threading
-import time
 from collections.abc import Mapping
 from contextlib import suppress
-from http.client import HTTPConnection, HTTPException
 from typing import Any
-from urllib.error import HTTPError
-from urllib.parse import urlsplit
-from urllib.request import (
-    AbstractHTTPHandler,
-    HTTPHandler,
-    HTTPRedirectHandler,
-    HTTPSHandler,
-    ProxyHandler,
-    Request,
-    build_opener,
-)
+from urllib.parse import unquote
+from urllib.request import getproxies, proxy_bypass
 from weakref import WeakSet
+
+import urllib3
+from urllib3.connection import HTTPConnection
+from urllib3.util import parse_url
 
 TRANSIENT_STATUSES = (408, 429)
 """Status codes below 500 that are transient, and are therefore retried like server errors."""
-MAX_RETRY_AFTER = 300.0
+MAX_RETRY_AFTER = 300
 """The longest Retry-After, in seconds, that is obeyed."""
+MAX_REDIRECTS = 10
 
 
 class WebError(Exception):
@@ -40,19 +33,6 @@ class WebError(Exception):
         """A colon and the start of the response body, to append to the message. Empty if there is no body."""
 
 
-class _RedirectHandler(HTTPRedirectHandler):
-    """Follows a redirect with the same method and body. The caller's headers are sent only to the original host."""
-
-    def redirect_request(self, req: Request, fp: Any, code: int, msg: str, headers: Any, newurl: str) -> Request:
-        is_same_host = urlsplit(newurl).netloc == urlsplit(req.full_url).netloc
-        forwarded = {
-            name: value for name, value in req.header_items() if is_same_host or name.lower() == "content-type"
-        }
-        return Request(newurl, req.data, forwarded, method=req.get_method())
-
-    http_error_308 = HTTPRedirectHandler.http_error_302
-
-
 class OpenRequests:
     """Requests that wait without a time limit, until they are answered or another thread aborts them."""
 
@@ -60,10 +40,17 @@ class OpenRequests:
         self._connections = WeakSet[HTTPConnection]()
         self._lock = threading.Lock()
 
-    def track(self, connection: HTTPConnection) -> HTTPConnection:
-        with self._lock:
-            self._connections.add(connection)
-        return connection
+    def track(self, pool: Any) -> None:
+        """Remember every connection that a pool of urllib3 creates."""
+        connection_class = pool.ConnectionCls
+
+        def create_connection(**options: Any) -> HTTPConnection:
+            connection = connection_class(**options)
+            with self._lock:
+                self._connections.add(connection)
+            return connection
+
+        pool.ConnectionCls = create_connection
 
     def abort(self) -> None:
         """Close the connections, which also tells the server to drop their requests."""
@@ -74,29 +61,10 @@ class OpenRequests:
                 each.shutdown(socket.SHUT_RDWR)
 
 
-class _GroupedRequest(Request):
-    group: OpenRequests | None = None
-
-
-class _TrackingHandler(AbstractHTTPHandler):
-    def do_open(self, http_class: Any, req: Request, **options: Any) -> Any:
-        group = req.group if isinstance(req, _GroupedRequest) else None
-
-        def connect(*args: Any, **kwargs: Any) -> Any:
-            connection = http_class(*args, **kwargs)
-            return connection if group is None else group.track(connection)
-
-        return super().do_open(connect, req, **options)
-
-
-class _HTTPHandler(_TrackingHandler, HTTPHandler): ...
-
-
-class _HTTPSHandler(_TrackingHandler, HTTPSHandler): ...
-
-
-_OPENER = build_opener(_RedirectHandler, _HTTPHandler, _HTTPSHandler)
-_DIRECT_OPENER = build_opener(_RedirectHandler, _HTTPHandler, _HTTPSHandler, ProxyHandler({}))
+class _Retry(urllib3.Retry):
+    def get_backoff_time(self) -> float:
+        # urllib3 would send the first retry without a pause.
+        return self.backoff_factor * 2 ** (len(self.history) - 1)
 
 
 def send_request(
@@ -113,8 +81,9 @@ def send_request(
     """POST ``content``, or send a GET request if there is none, and return the response body.
 
     Args:
+        headers: they do not follow a redirect to another server, apart from Content-Type.
         timeout: seconds per attempt.
-        retries: the number of additional attempts.
+        retries: the number of additional attempts, for each kind of failure.
         backoff: seconds before the first retry. The pause doubles with each retry.
         on_this_machine: the server is local, so any configured proxy is bypassed.
         group: if set, it decides how long to wait, instead of ``timeout``.
@@ -122,25 +91,50 @@ def send_request(
     Raises:
         WebError: if the last attempt fails.
     """
-    opener = _DIRECT_OPENER if on_this_machine else _OPENER
-    for attempt in itertools.count():
-        wait = backoff * 2**attempt
-        try:
-            request = _GroupedRequest(url, content, dict(headers), method="GET" if content is None else "POST")
-            request.group = group
-            with opener.open(request, timeout=timeout if group is None else None) as response:
-                return response.read()
-        except HTTPError as error:
-            failure = WebError(f"returned HTTP {error.code} {error.reason}", error.read(), error.code)
-            if error.code < 500 and error.code not in TRANSIENT_STATUSES:
-                raise failure from error
-            if (retry_after := error.headers.get("Retry-After", "")).isdigit():
-                wait = min(max(wait, float(retry_after)), MAX_RETRY_AFTER)
-        except (OSError, HTTPException) as error:
-            reason = getattr(error, "reason", error)
-            timed_out = f"did not respond within {timeout:g} seconds"
-            failure = WebError(timed_out if isinstance(reason, TimeoutError) else f"cannot be reached: {reason!r}")
-        if attempt == retries:
-            raise failure
-        time.sleep(wait)
-    raise AssertionError("unreachable")
+    retry = _Retry(
+        total=None,  # A total would also count redirects.
+        connect=retries,
+        read=retries,
+        status=retries,
+        other=retries,
+        redirect=MAX_REDIRECTS,
+        allowed_methods=None,  # POST is retried too.
+        status_forcelist={*TRANSIENT_STATUSES, *range(500, 600)},
+        raise_on_status=False,
+        backoff_factor=backoff,
+        retry_after_max=MAX_RETRY_AFTER,
+        remove_headers_on_redirect=[name for name in headers if name.lower() != "content-type"],
+    )
+    try:
+        manager = urllib3.PoolManager() if on_this_machine else _create_manager(url)
+        with manager, manager.connection_from_url(url) as pool:
+            if group is not None:
+                group.track(pool)
+            response = manager.request(
+                "GET" if content is None else "POST",
+                url,
+                body=content,
+                headers=headers,
+                timeout=timeout if group is None else None,
+                retries=retry,
+            )
+    except urllib3.exceptions.HTTPError as error:
+        last_failure = error.__cause__ or error
+        reason = last_failure.__cause__ or last_failure
+        if isinstance(reason, TimeoutError):
+            raise WebError(f"did not respond within {timeout:g} seconds") from error
+        raise WebError(f"cannot be reached: {reason!r}") from error
+    if response.status >= 300:
+        raise WebError(f"returned HTTP {response.status} {response.reason}", response.data, response.status)
+    return response.data
+
+
+def _create_manager(url: str) -> urllib3.PoolManager:
+    """Return a manager that uses the proxy which the environment names for ``url``, if there is one."""
+    target = parse_url(url)
+    proxy = getproxies().get(target.scheme or "")
+    if not proxy or proxy_bypass(target.netloc or ""):
+        return urllib3.PoolManager()
+    proxy = proxy if "://" in proxy else f"http://{proxy}"
+    login = parse_url(proxy).auth
+    return urllib3.ProxyManager(proxy, proxy_headers=urllib3.make_headers(proxy_basic_auth=login and unquote(login)))

@@ -78,6 +78,25 @@ def test_the_request_body_is_resent_after_a_redirect(server: Server, status: int
     assert server.seen[0][0] == server.seen[1][0]
 
 
+def test_headers_follow_a_redirect_only_to_the_same_server(server: Server) -> None:
+    other_name = server.url.replace("127.0.0.1", "localhost")
+    redirects = [(307, b"", ("Location", url)) for url in (f"{server.url}/new", other_name)]
+    server.answer = _reply_in_order(*redirects, GOOD_REPLY)
+    assert _score(server, *ROLLOUTS, headers={"X-Key": "abc"}).values == (1.0, 2.5)
+    assert [headers.get("X-Key") for _, headers in server.seen] == ["abc", "abc", None]
+    assert server.seen[-1][1]["Content-Type"] == "application/json"
+
+
+def test_the_proxy_of_the_environment_is_used(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Server() as closed_server:
+        url = closed_server.url
+    monkeypatch.setenv("http_proxy", server.url.removesuffix("/score").replace("//", "//user:p%40ss@"))
+    monkeypatch.setenv("no_proxy", "")
+    server.answer = _reply_in_order(GOOD_REPLY)
+    assert _score(server, *ROLLOUTS, url=url).values == (1.0, 2.5)
+    assert server.seen[0][1]["proxy-authorization"] == "Basic dXNlcjpwQHNz"  # user:p@ss
+
+
 def test_an_openrlhf_server_receives_requests_in_its_own_format(server: Server) -> None:
     server.answer = lambda body: (200, json.dumps({"rewards": [len(query) for query in body["query"]]}).encode())
     prompt = "Question: why?\n\nAnswer:"
