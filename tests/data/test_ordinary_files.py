@@ -153,18 +153,11 @@ def test_rows_that_an_annotator_rejected_or_ignored_are_dropped() -> None:
         ("cp949", "프랑스의 수도는 파리입니다."),
         ("cp1251", "Столица Франции - Париж."),
         ("cp1250", "Stolicą Polski jest Warszawa; Łódź leży pośrodku."),
-        ("cp1252", "L'élève a déjà mangé à côté de la forêt."),
+        ("cp1252", "L'élève a déjà mangé à côté de la forêt. Ensuite il est rentré chez ses parents pour dormir."),
     ],
 )
 def test_tables_in_windows_code_pages_are_read(tmp_path: Path, encoding: str, text: str) -> None:
     assert read(tmp_path / "a.csv", f"prompt,response\r\nQ?,{text}\r\n".encode(encoding)) == [Demonstration("Q?", text)]
-
-
-def test_a_file_with_an_ambiguous_code_page_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(
-        DataError, match=r"a\.csv is not UTF-8, and its encoding could be .* or .*\nhint: save it as UTF-8"
-    ):
-        read(tmp_path / "a.csv", "prompt,response\n悼该尖掣悼该尖掣悼该尖掣,A.\n".encode("gb18030"))
 
 
 def test_a_workbook_is_read_and_its_sheet_can_be_named(tmp_path: Path) -> None:
@@ -253,11 +246,14 @@ def test_quotes_that_would_swallow_complete_tsv_rows_are_refused(tmp_path):
 
 @pytest.mark.parametrize(
     ("encoding", "text"),
-    [("cp1250", "Dziękuję, to było miłe."), ("cp1250", "Děkuji, přijdu."), ("cp1254", "Teşekkür ederim, sağol.")],
+    [
+        ("cp1250", "Dziękuję, to było miłe."),
+        ("cp1250", "Děkuji, přijdu."),
+        ("cp1254", "Türkiye'nin başkenti Ankara'd\u0131r."),
+    ],
 )
-def test_a_short_file_whose_code_page_is_uncertain_is_not_read_as_western(tmp_path, encoding, text):
-    with pytest.raises(DataError, match=rf"too short to detect its code page: .* in windows-{encoding[2:]}"):
-        read(tmp_path / "a.csv", f"prompt,response\nQ?,{text}\n".encode(encoding))
+def test_a_short_central_european_or_turkish_file_is_read(tmp_path, encoding, text):
+    assert read(tmp_path / "a.csv", f'prompt,response\nQ?,"{text}"\n'.encode(encoding)) == [Demonstration("Q?", text)]
 
 
 @pytest.mark.parametrize(

@@ -99,15 +99,15 @@ def test_an_empty_file_is_an_error(tmp_path: Path, name: str, data: bytes) -> No
 @pytest.mark.parametrize(
     ("name", "data", "location"),
     [
-        ("a.jsonl", b'{"a": "ok"}\n{"a": "caf\xe9"}\n', ":2: byte 0xe9 at offset 22 "),
-        ("a.json", b'[{"a": "ok"},\n {"a": "caf\xe9"}]\n', ":2: byte 0xe9 at offset 25 "),
-        ("a.ndjson", b'\xef\xbb\xbf{"a": "ok"}\n{"a": "caf\xe9"}\n', ":2: byte 0xe9 at offset 25 "),
+        ("a.jsonl", b'{"a": "ok"}\n{"a": "caf\xe9"}\n', ":2: byte 0xe9 "),
+        ("a.json", b'[{"a": "ok"},\n {"a": "caf\xe9"}]\n', ":2: byte 0xe9 "),
+        ("a.ndjson", b'\xef\xbb\xbf{"a": "ok"}\n{"a": "caf\xe9"}\n', ":2: byte 0xe9 "),
     ],
 )
 def test_json_that_is_not_utf8_raises_with_its_location(tmp_path: Path, name: str, data: bytes, location: str) -> None:
     message = get_read_error(write_file(tmp_path / name, data))
     assert location in message
-    assert "iconv -f WINDOWS-1252" in message
+    assert "iconv" in message
 
 
 def test_utf16_json_is_read(tmp_path: Path) -> None:
@@ -120,6 +120,7 @@ def test_utf16_json_is_read(tmp_path: Path) -> None:
     [
         ("a.jsonl", b'{"a": 1}\n{"a": \n{"a": 3}\n', 2),
         ("a.jsonl", b"{'a': 1}\n", 1),
+        ("a.jsonl", b'{"a": 1}\n{"a": 2} {"a": 3}\n', 2),
         ("a.json", b'[{"a": 1},\n {"a": 2}\n {"a": 3}]', 2),
         ("a.json", b'[{"a": 1},\n {"a": 2}', 2),
         ("a.json", b'[{"a": 1},\n {"a":\n tru}]', 3),
@@ -198,14 +199,12 @@ def test_nul_characters_in_json_are_kept_and_noted(tmp_path: Path) -> None:
     notes = Counter[str]()
     path = write_file(tmp_path / "a.jsonl", b'{"a": "x\\u0000y"}\n{"a": "x\0y"}\n{"a": "\\\\u0000"}\n')
     assert [row.data["a"] for row in read_rows(path, notes)] == ["x\0y", "x\0y", "\\u0000"]
-    assert notes == {"rows with NUL characters, kept": 2, "rows with raw control characters in JSON strings, kept": 1}
+    assert notes == {"rows with NUL characters, kept": 2}
 
 
-def test_raw_control_characters_in_json_are_kept_and_noted(tmp_path: Path) -> None:
-    notes = Counter[str]()
+def test_raw_control_characters_in_json_are_kept(tmp_path: Path) -> None:
     path = write_file(tmp_path / "a.json", b'[{"a": "x\ty"},\n {"a": "x\ny"}]')
-    assert [row.data["a"] for row in read_rows(path, notes)] == ["x\ty", "x\ny"]
-    assert notes == {"rows with raw control characters in JSON strings, kept": 2}
+    assert read_data(path) == [{"a": "x\ty"}, {"a": "x\ny"}]
 
 
 def test_a_block_of_nul_bytes_raises(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow
 import pytest
 
-from fairlead.data.sources import decode, read_rows
+from fairlead.data.sources import read_rows
 from fairlead.errors import DataError
 
 
@@ -86,9 +86,10 @@ def test_a_gzip_file_with_a_wrong_checksum_is_an_error(tmp_path: Path) -> None:
         ("café\n".encode("utf-8-sig"), ["café"], {}),
         ("café\r\n\u4f60\n".encode("utf-16"), ["café", "\u4f60"], {}),
         (b"\xfe\xff" + "caf\u0a0a\n\u4f60".encode("utf-16-be"), ["caf\u0a0a", "\u4f60"], {}),
-        (b"caf\xe9 \x93so\x94\nplain", ["café \u201cso\u201d", "plain"], {"lines decoded as cp1252": 1}),
-        (b"caf\xe9 \x81\n", ["café \x81"], {"lines decoded as latin-1": 1}),
-        (b"caf\xc3\xa9\ncaf\xe9\n", ["café", "café"], {"lines decoded as cp1252": 1}),
+        (b"The caf\xe9 is \x93so\x94\nplain", ["The café is \u201cso\u201d", "plain"], {"files decoded as cp1252": 1}),
+        ("BMW\u2019s café\n".encode(), ["BMW\u2019s café"], {}),
+        ("café\0\0\0\0\0\0\0\0\0\nplain\n".encode(), ["café", "plain"], {"NUL characters dropped": 9}),
+        ("one\rcafé\r".encode("utf-16"), ["one", "café"], {}),
         (b"a\0b\0\nc\n\0\n", ["ab", "c"], {"NUL characters dropped": 3}),
         ("x\u0085y\rz\u2028\r\n\f\n".encode(), ["x\u0085y\rz\u2028", "\f"], {}),
     ],
@@ -101,9 +102,36 @@ def test_text_of_any_encoding_is_read_line_by_line(
     assert actual_notes == notes
 
 
-def test_a_whole_text_of_mixed_encodings_is_decoded_line_by_line() -> None:
-    assert decode("café\n".encode() + b"caf\xe9\r\n\n\x93so\x94") == ("café\ncafé\r\n\n\u201cso\u201d", "cp1252")
-    assert decode(b"\x93so\x94\n\x81") == ("\u201cso\u201d\n\x81", "latin-1")
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("utf-8", "It costs 5 €."),
+        ("cp1252", "It costs £5."),
+        ("cp1250", "Stolicą Polski jest Warszawa; Łódź leży pośrodku."),
+        ("cp1251", "Столица Франции - Париж."),
+        ("gb18030", "法国的首都是巴黎。"),
+        ("cp932", "その資料は C:\\data にありますので、確認してください。"),
+    ],
+)
+@pytest.mark.parametrize("num_bytes", [1000, 2**20 - 11, 3 * 2**20])
+def test_a_streamed_file_whose_first_accent_comes_late_is_read(
+    tmp_path: Path, encoding: str, text: str, num_bytes: int
+) -> None:
+    english = ("The weather was fine, and we walked to the station. " * 2**16)[:num_bytes]
+    lines = [english, text, text, text, english[:5000]]
+    path = write_file(tmp_path / "a.txt.zst", compress_zstd("\n".join(lines).encode(encoding)))
+    assert read_texts(path) == lines
+
+
+def test_a_line_in_another_encoding_raises_with_its_location(tmp_path: Path) -> None:
+    data = b"plain\n" * 200_000 + "Un café, por favor.\n".encode() * 500 + b"Un caf\xe9, por favor.\n"
+    with pytest.raises(DataError, match=r"a\.txt:200501: byte 0xe9 .*utf-8"):
+        read_texts(write_file(tmp_path / "a.txt", data))
+
+
+def test_a_binary_file_raises_with_its_name(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"a\.txt:2: byte 0x80"):
+        read_texts(write_file(tmp_path / "a.txt", bytes(range(256))))
 
 
 def test_line_numbers_include_blank_lines(tmp_path: Path) -> None:
@@ -112,7 +140,7 @@ def test_line_numbers_include_blank_lines(tmp_path: Path) -> None:
 
 
 def test_utf16_that_is_truncated_inside_a_character_raises(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="has a UTF-16 byte order mark, but is truncated or not valid UTF-16"):
+    with pytest.raises(DataError, match=r"a\.txt:1: .*utf-16"):
         read_texts(write_file(tmp_path / "a.txt", "ab\n".encode("utf-16")[:-1]))
 
 

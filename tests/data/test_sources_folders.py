@@ -256,13 +256,16 @@ def test_the_preferred_split_is_read_if_there_are_several(tmp_path: Path) -> Non
 
 # --- labels by name ------------------------------------------------------------------------------------------------
 
+BAD_TEXT = "The whole film is set in one café, and nothing at all happens there for two hours. I will not see it again."
+    "The whole film is set in one café, and nothing at all happens in it for two hours. I would not see it twice."
+)
 REVIEWS = {
     "aclImdb/README": b"x",
     "aclImdb/imdb.vocab": b"x",
     "aclImdb/imdbEr.txt": b"0.1",
     "aclImdb/test/neg/0_2.txt": b"Bad.",
     "aclImdb/train/pos/0_9.txt": "Good.<br />\u0085\nYes\r\n".encode(),
-    "aclImdb/train/neg/7_1.txt": b"caf\xe9\0",
+    "aclImdb/train/neg/7_1.txt": f"{BAD_TEXT}\0".encode("cp1252"),
     "aclImdb/train/unsup/0_0.txt": b"",
     "aclImdb/train/urls_pos.txt": b"http://x",
 }
@@ -273,7 +276,7 @@ GOOD = {
     "split": "train",
     "path": "aclImdb/train/pos/0_9.txt",
 }
-BAD = {"text": "café", "label": 0, "rating": 1, "split": "train", "path": "aclImdb/train/neg/7_1.txt"}
+BAD = {"text": BAD_TEXT, "label": 0, "rating": 1, "split": "train", "path": "aclImdb/train/neg/7_1.txt"}
 UNSUP = {"text": "", "label": None, "split": "train", "path": "aclImdb/train/unsup/0_0.txt"}
 TEST = {"text": "Bad.", "label": 0, "rating": 2, "split": "test", "path": "aclImdb/test/neg/0_2.txt"}
 
@@ -303,13 +306,13 @@ def test_pos_and_neg_folders_are_read_as_labelled_texts(tmp_path: Path) -> None:
 
 
 def test_lines_of_pos_and_neg_files_are_labelled_by_the_file_suffix(tmp_path: Path) -> None:
-    write_folder(tmp_path, {"rt.pos": b"caf\xe9 .\n", "rt.neg": b"no\n\nnone\n"})
+    write_folder(tmp_path, {"rt.pos": b"a nice caf\xe9 .\n", "rt.neg": b"no\n\nnone\n"})
     assert read_data(tmp_path) == [
         {"text": "no", "label": 0},
         {"text": "none", "label": 0},
-        {"text": "café .", "label": 1},
+        {"text": "a nice café .", "label": 1},
     ]
-    assert read_data(tmp_path / "rt.pos") == [{"text": "café .", "label": 1}]
+    assert read_data(tmp_path / "rt.pos") == [{"text": "a nice café .", "label": 1}]
 
 
 @pytest.mark.slow

@@ -68,8 +68,8 @@ def test_a_table_of_one_column_is_read(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
 def test_csv_of_any_encoding_is_read(tmp_path: Path, encoding: str) -> None:
-    path = write_file(tmp_path / "a.csv", "text,naïve\ncafé,\u201cso\u201d\n".encode(encoding))
-    assert read_data(path) == [{"text": "café", "naïve": "\u201cso\u201d"}]
+    path = write_file(tmp_path / "a.csv", "text,résumé\nthe café,it is \u201cso\u201d\n".encode(encoding))
+    assert read_data(path) == [{"text": "the café", "résumé": "it is \u201cso\u201d"}]
 
 
 def test_nul_characters_in_csv_are_dropped_and_noted(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fairlead.data.sources import Counts
-from fairlead.data.text import decode, find_text_files, read_documents, split_text, strip_gutenberg
+from fairlead.data.text import find_text_files, read_documents, split_text, strip_gutenberg
 from fairlead.errors import DataError
 
 BOOK = """The Project Gutenberg EBook of Sand, by A. Nobody
@@ -52,18 +52,11 @@ def test_text_that_only_mentions_project_gutenberg_is_unchanged() -> None:
     assert strip_gutenberg(text) == text
 
 
-@pytest.mark.parametrize(
-    ("data", "expected"),
-    [
-        (b"caf\xc3\xa9", ("café", "utf-8")),
-        (b"\xef\xbb\xbfcaf\xc3\xa9", ("café", "utf-8")),
-        ("café".encode("utf-16"), ("café", "utf-16")),
-        (b"caf\xe9 \x93so\x94", ("café “so”", "cp1252")),
-        (b"caf\xe9 \x81", ("café \x81", "latin-1")),
-    ],
-)
-def test_the_encoding_is_detected_and_returned(data: bytes, expected: tuple[str, str]) -> None:
-    assert decode(data) == expected
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+def test_a_text_is_read_in_any_encoding(tmp_path: Path, encoding: str) -> None:
+    text = "The café is “so” small."
+    (tmp_path / "a.txt").write_text(text, encoding)
+    assert read_texts(tmp_path, Counts()) == [text]
 
 
 def test_paragraphs_are_joined_while_they_fit() -> None:
@@ -89,15 +82,15 @@ def test_a_folder_of_mixed_files_is_read_in_sorted_order(tmp_path: Path) -> None
     (tmp_path / "b").mkdir()
     (tmp_path / "b" / "1.txt").write_bytes(b"\xef\xbb\xbfone\r\n\r\ntwo\rthree\r\n")
     (tmp_path / "a.jsonl").write_bytes(b'{"text": "four\\r\\nfive"}\n{"text": " "}\n')
-    (tmp_path / "c.txt").write_bytes(b"\xe9t\xe9\n")
+    (tmp_path / "c.txt").write_bytes(b"The caf\xe9\n")
     (tmp_path / "d.md").write_bytes(b"no")
     counts = Counts()
-    assert read_texts(tmp_path, counts, limit=9) == ["four\nfive", "one", "two\nthree", "été"]
+    assert read_texts(tmp_path, counts, limit=9) == ["four\nfive", "one", "two\nthree", "The café"]
     assert counts.as_dict() == {
         "read": 4,
         "kept": 3,
         "dropped": {"empty text": 1},
-        "notes": {"decoded as cp1252": 1, "decoded as utf-8": 1, "documents": 4},
+        "notes": {"documents": 4, "files decoded as cp1252": 1},
     }
 
 
@@ -118,7 +111,7 @@ def test_the_licence_is_removed_from_seven_published_books() -> None:
     counts = Counts()
     documents = read_texts(folder, counts)
     assert counts.notes["Project Gutenberg licence removed"] == 7
-    assert (counts.notes["decoded as utf-8"], counts.notes["decoded as cp1252"]) == (6, 1)
+    assert counts.notes["files decoded as cp1252"] == 1
     assert not any("gutenberg" in document.lower() for document in documents)
     assert not any("\r" in document for document in documents)
     assert documents[0].startswith("ALICE\u2019S ADVENTURES IN WONDERLAND\n\nLewis Carroll")

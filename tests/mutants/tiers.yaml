@@ -139,7 +139,10 @@ data/pack.py:
 data/rendering/render.py:
 - tests/data/rendering/test_render.py
 - tests/data/rendering/test_templates.py
-data/sources/text_rows.py:
+data/sources/decoding.py:
+- tests/data/test_sources.py
+- tests/data/test_sources_bytes.py
+data/sources/limits.py:
 - tests/data/test_sources.py
 - tests/data/test_sources_bytes.py
 - tests/data/test_text.py

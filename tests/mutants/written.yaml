@@ -967,17 +967,15 @@
   peers: 20
 
 - name: lines end at U+0085
-  file: data/sources/text_rows.py
-  old: "for number, data in enumerate(_split_lines(file, name, b\"\\r\") if is_old_mac else iter_lines(file, name)):\n        text, encoding = decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)\n     \
-    \   if encoding != \"utf-8\":\n            notes[f\"lines decoded as {encoding}\"] += 1\n        yield remove_nul(text, notes)"
-  new: "for number, data in enumerate(_split_lines(file, name, b\"\\r\") if is_old_mac else iter_lines(file, name)):\n        text, encoding = decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)\n     \
-    \   if encoding != \"utf-8\":\n            notes[f\"lines decoded as {encoding}\"] += 1\n        yield from remove_nul(text, notes).splitlines(keepends=True)"
+  file: data/sources/limits.py
+  old: piece.split(end)
+  new: piece.replace("\x85", end).split(end)
   peers: 21
 
 - name: a byte order mark is text
-  file: data/sources/text_rows.py
-  old: decoder.decode(data.removeprefix(_BOM) if number == 0 else data, file.peek)
-  new: decoder.decode(data, file.peek)
+  file: data/sources/decoding.py
+  old: codecs.iterdecode(chunks, encoding)
+  new: codecs.iterdecode(chunks, encoding.removesuffix("-sig"))
   peers: 21
 
 - name: dropout stays on where roles are compared

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from fairlead.data.sources import Counts, clip, decode, find_files, get_format_suffix, open_bytes, read_rows, remove_nul
+from fairlead.data.sources import Counts, clip, find_files, get_format_suffix, open_bytes, read_rows, read_text
 from fairlead.errors import DataError
 
 _BLANK_LINES = re.compile(r"\n(?:[ \t]*\n)+")
@@ -49,9 +49,7 @@ def _read_texts(path: Path, counts: Counts) -> Iterator[str]:
             yield row.data["text"]
         return
     with open_bytes(path) as file:
-        text, encoding = decode(file.read())
-    counts.notes[f"decoded as {encoding}"] += 1
-    text = remove_nul(text, counts.notes)
+        text = read_text(file, str(path), counts.notes)
     body = strip_gutenberg(text)
     counts.notes["Project Gutenberg licence removed"] += body != text
     yield body

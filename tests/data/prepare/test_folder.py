@@ -41,7 +41,7 @@ def test_extra_text_is_added_to_the_pretraining_data(tmp_path: Path) -> None:
         "read": 1,
         "kept": 1,
         "dropped": {},
-        "notes": {"decoded as utf-8": 1, "documents": 1},
+        "notes": {"documents": 1},
         "equal_rows_merged": 0,
     }
 

@@ -276,8 +276,7 @@ def test_published_rt_polarity_matches_an_independent_reader(tmp_path: Path) -> 
     folder, out = require_data_folder("rt-polarity"), tmp_path / "out"
     counts = prepare("rt-polarity", folder, out, say=ignore_message)["counts"]
     assert (counts["read"], counts["kept"], counts["dropped"]) == (8000, 8000, {})
-    # iconv -f WINDOWS-1252 reads them; grep -c -P '[\x80-\xff]' counts 72 and 73 lines
-    assert counts["notes"] == {"lines decoded as cp1252": 145}
+    assert counts["notes"] == {"files decoded as cp1252": 2}
     all_rows = read_output(out, "labelled") + read_output(out, "heldout_labelled")
     for label in ("pos", "neg"):
         lines = (folder / f"rt-polarity.{label}").read_bytes().decode("cp1252").split("\n")[:-1]

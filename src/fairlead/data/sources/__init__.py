@@ -15,7 +15,7 @@ from fairlead.data.sources.labels import get_labels_revision, is_labels, label_r
 from fairlead.data.sources.readers import detect_reader
 from fairlead.data.sources.rows import Counts, Dropped, Row, clip
 from fairlead.data.sources.tables import workbook_rows
-from fairlead.data.sources.text_rows import decode, remove_nul
+from fairlead.data.sources.text_rows import read_text
 from fairlead.data.sources.write import atomic_write, write_jsonl, write_parquet
 from fairlead.errors import DataError
 
@@ -27,7 +27,6 @@ __all__ = [
     "atomic_write",
     "clip",
     "could_be_hub_id",
-    "decode",
     "find_files",
     "find_workbook",
     "get_format_suffix",
@@ -39,7 +38,7 @@ __all__ = [
     "pin_revision",
     "read_rows",
     "read_source",
-    "remove_nul",
+    "read_text",
     "require",
     "require_file",
     "write_jsonl",

@@ -14,7 +14,7 @@ from fairlead.data.sources.hub import is_saved_dataset
 from fairlead.data.sources.readers import ARCHIVES, READERS, detect_reader
 from fairlead.data.sources.rows import Row
 from fairlead.data.sources.splits import choose_split, detect_split
-from fairlead.data.sources.text_rows import decode, remove_nul
+from fairlead.data.sources.text_rows import read_text
 from fairlead.errors import DataError
 from fairlead.images.rows import SUFFIXES as IMAGE_SUFFIXES
 
@@ -83,11 +83,8 @@ def _is_data(name: str) -> bool:
 def _read_review(file: io.BufferedReader, name: str, place: str, notes: Counter[str]) -> Row:
     """Read one review from the layout of the Large Movie Review Dataset, ``split/label/id_rating.txt``."""
     path = PurePosixPath(name)
-    text, encoding = decode(file.read())
-    if encoding != "utf-8":
-        notes[f"files decoded as {encoding}"] += 1
     label = _LABELS.get(path.parent.name)
-    row: dict[str, object] = {"text": remove_nul(text, notes), "label": label}
+    row: dict[str, object] = {"text": read_text(file, place, notes), "label": label}
     if label is not None and (rating := _RATING.fullmatch(path.stem)):
         row["rating"] = int(rating[1])
     if split := detect_split(name):

@@ -7,22 +7,18 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
+from itertools import chain
 from pathlib import PurePath
 from typing import Any, cast
 
-from fairlead.data.sources.code_pages import detect_code_page
+from fairlead.data.sources.decoding import decode_json
 from fairlead.data.sources.files import get_format_suffix
-from fairlead.data.sources.limits import MAX_ROW_BYTES, build_size_error, iter_lines, read_rest
+from fairlead.data.sources.limits import MAX_EXPANDED_BYTES, limit_chunks, split_lines
 from fairlead.data.sources.rows import Row, check_row_size, clip
 from fairlead.errors import DataError
 
 _SPACE = re.compile(r"[ \t\r\n]*")
-_BOM = b"\xef\xbb\xbf"
-_UTF16 = (b"\xff\xfe", b"\xfe\xff")
-_TRAILING_COMMA_NOTE = "trailing comma after a row ignored"
-_STRICT = json.JSONDecoder()
-_LENIENT = json.JSONDecoder(strict=False)
+_DECODER = json.JSONDecoder(strict=False)
 """A decoder that accepts unescaped control characters in strings."""
 
 
@@ -33,71 +29,66 @@ def json_rows(file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterat
     ``{"type": ..., "instances": [...]}``, with or without the type, yields one row per instance. NUL characters are
     kept and counted in ``notes``.
 
-    Raises DataError for invalid UTF-8 or JSON, and for a row that is not an object or contains a lone surrogate.
+    Raises DataError for invalid Unicode or JSON, and for a row that is not an object or contains a lone surrogate.
     """
-    if file.peek(2).startswith(_UTF16):
-        yield from _read_document(_decode(read_rest(file, name, b'"'), name), name, notes)
-        return
-    head = b""
-    while not head.strip(b" \t\r\n" + _BOM) and len(head) < MAX_ROW_BYTES and (line := file.readline(MAX_ROW_BYTES)):
-        head += line
-    if len(head) >= MAX_ROW_BYTES and not (head.lstrip(_BOM).lstrip().startswith(b"[") and b"}" in head):
-        raise build_size_error(f"{name}:1")
+    pieces = decode_json(file, name)
+    head = next(pieces, "")
+    pieces = chain([head], pieces)
     if _is_jsonl(head, get_format_suffix(PurePath(name)).lower() in (".jsonl", ".ndjson")):
-        yield from _read_lines(io.BytesIO(head), file, name, notes)
+        yield from _read_lines(split_lines(pieces, name), name, notes)
+        return
+
+    is_compressed = not isinstance(file.raw, io.FileIO)
+    text = "".join(limit_chunks(pieces, name, '"', MAX_EXPANDED_BYTES if is_compressed else None))
+    start = _skip_space(text, 0)
+    if text.startswith("[", start):
+        yield from _read_array(name, text, start + 1, notes)
     else:
-        yield from _read_document(_decode(head + read_rest(file, name, b'"'), name), name, notes)
+        yield from _read_objects(name, text, start, notes)
 
 
-def _is_jsonl(head: bytes, is_named_lines: bool) -> bool:
+def _is_jsonl(head: str, is_named_lines: bool) -> bool:
     """Return whether the file is JSONL, judging by its first line.
 
     A JSONL file name is trusted unless the file begins with an array or with an object that continues on the next
     line.
     """
-    text = head.removeprefix(_BOM).strip(b" \t\r\n").removesuffix(b",")
-    if text.startswith(b"["):
+    first_line, newline, _ = head.lstrip().partition("\n")
+    if first_line.startswith("["):
         return False
+    if not newline:  # The line may be longer than the head.
+        return is_named_lines
     try:
-        return isinstance(json.loads(text), dict)
+        return isinstance(json.loads(first_line.rstrip().removesuffix(",")), dict)
     except json.JSONDecodeError as error:
         return is_named_lines and error.pos < len(error.doc)
     except (ValueError, RecursionError):
         return is_named_lines
 
 
-def _read_lines(head: io.BytesIO, file: io.BufferedReader, name: str, notes: Counter[str]) -> Iterator[Row]:
-    number = 0
-    offset = 0
-    for part in (head, iter_lines(file, name, head.getvalue().count(b"\n") + 1)):
-        for data in part:
-            number += 1
-            line = _decode(data, name, line=number, offset=offset)
-            offset += len(data)
-            if line.strip(" \t\r\n"):
-                line = line.rstrip("\r\n")
-                if line.rstrip().endswith(","):
-                    notes[_TRAILING_COMMA_NOTE] += 1
-                    line = line.rstrip()[:-1]
-                value, _ = _parse(line, 0, name, number, notes, is_whole=True)
-                yield from _build_rows(value, line, f"{name}:{number}", notes)
+def _read_lines(lines: Iterator[str], name: str, notes: Counter[str]) -> Iterator[Row]:
+    for number, line in enumerate(lines, start=1):
+        source = line.strip(" \t\r\n")
+        if not source:
+            continue
+        value, end = _parse(source, 0, name, number)
+        # Lines that were copied from an array end in a comma.
+        if (rest := source[end:].strip()) not in ("", ","):
+            raise DataError(f"{name}:{number}: there is text after the row: {clip(rest)}", "write one row per line")
+        yield from _build_rows(value, source, f"{name}:{number}", notes)
 
 
-def _read_document(text: str, name: str, notes: Counter[str]) -> Iterator[Row]:
-    start = _skip_space(text, 0)
-    if text.startswith("[", start):
-        yield from _read_array(name, text, start + 1, notes)
+def _read_objects(name: str, text: str, position: int, notes: Counter[str]) -> Iterator[Row]:
     line = 1
     counted = 0
-    while not text.startswith("[", start) and start < len(text):
-        line = line + text.count("\n", counted, start)
-        counted = start
-        value, end = _parse(text, start, name, line, notes)
-        yield from _build_rows(value, text[start:end], f"{name}:{line}", notes)
-        start = _skip_space(text, end)
-        if text.startswith(",", start):
-            notes[_TRAILING_COMMA_NOTE] += 1
-            start = _skip_space(text, start + 1)
+    while position < len(text):
+        line = line + text.count("\n", counted, position)
+        counted = position
+        value, end = _parse(text, position, name, line)
+        yield from _build_rows(value, text[position:end], f"{name}:{line}", notes)
+        position = _skip_space(text, end)
+        if text.startswith(",", position):
+            position = _skip_space(text, position + 1)
 
 
 def _read_array(name: str, text: str, position: int, notes: Counter[str]) -> Iterator[Row]:
@@ -109,7 +100,7 @@ def _read_array(name: str, text: str, position: int, notes: Counter[str]) -> Ite
         counted = position
         if text.startswith("]", position):
             break
-        value, end = _parse(text, position, name, line, notes)
+        value, end = _parse(text, position, name, line)
         yield from _build_rows(value, text[position:end], f"{name}:{line}", notes)
         position = _skip_space(text, end)
         if text.startswith(",", position):
@@ -129,44 +120,12 @@ def _skip_space(text: str, position: int) -> int:
     return match.end()
 
 
-def _decode(data: bytes, name: str, *, line: int = 1, offset: int = 0) -> str:
-    """Decode UTF-8 data that begins at ``line`` and at byte ``offset`` of the file."""
-    if offset == 0 and data.startswith(_UTF16):
-        with suppress(UnicodeDecodeError):
-            return data.decode("utf-16")
-    if offset == 0:
-        bom = len(_BOM) if data.startswith(_BOM) else 0
-        data = data[bom:]
-        offset = bom
-    try:
-        return data.decode()
-    except UnicodeDecodeError as error:
-        line += data.count(b"\n", 0, error.start)
-        byte = f"byte {data[error.start]:#04x} at offset {offset + error.start}"
-        context = data[max(0, error.start - 1000) : error.start + 10_000]
-        likely = "UTF-16" if data.startswith(_UTF16) else detect_code_page(context, f"{name}:{line}")
-        likely = likely.replace("cp125", "windows-125")
-        raise DataError(
-            f"{name}:{line}: {byte} is not UTF-8",
-            f"convert the file, for example: iconv -f {likely.upper()} -t UTF-8 {PurePath(name).name} > converted",
-        ) from error
-
-
-def _parse(
-    text: str, start: int, name: str, line: int, notes: Counter[str], *, is_whole: bool = False
-) -> tuple[object, int]:
+def _parse(text: str, start: int, name: str, line: int) -> tuple[object, int]:
     """Parse the value that begins at index ``start``, which is on ``line``. Return the value and its end index."""
     try:
-        return (_STRICT.decode(text), len(text)) if is_whole else _STRICT.raw_decode(text, start)
+        return _DECODER.raw_decode(text, start)
     except (ValueError, RecursionError) as error:
-        if "control character" not in str(error):
-            raise _build_syntax_error(error, text, start, name, line) from error
-        try:
-            value = (_LENIENT.decode(text), len(text)) if is_whole else _LENIENT.raw_decode(text, start)
-        except (ValueError, RecursionError):
-            raise _build_syntax_error(error, text, start, name, line) from error
-        notes["rows with raw control characters in JSON strings, kept"] += 1
-        return value
+        raise _build_syntax_error(error, text, start, name, line) from error
 
 
 def _build_syntax_error(error: Exception, text: str, start: int, name: str, line: int) -> DataError:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import io
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import IO, AnyStr
 
 from fairlead.data.sources.rows import MAX_ROW_CHARACTERS
@@ -12,7 +11,7 @@ from fairlead.errors import DataError
 MAX_ROW_BYTES = 4 * MAX_ROW_CHARACTERS
 MAX_EXPANDED_BYTES = 2**30
 """The limit for a compressed file that cannot be streamed, such as a JSON array."""
-_CHUNK_BYTES = 2**22
+_CHUNK_BYTES = 2**20
 
 
 def build_size_error(place: str) -> DataError:
@@ -22,21 +21,38 @@ def build_size_error(place: str) -> DataError:
     )
 
 
-def iter_lines(file: IO[AnyStr], name: str, first: int = 1) -> Iterator[AnyStr]:
-    """Yield the lines of a file, which continues at line ``first``. Raises DataError for one that is too long."""
-    while line := file.readline(MAX_ROW_BYTES):
-        if len(line) == MAX_ROW_BYTES:
-            raise build_size_error(f"{name}:{first}")
-        yield line
-        first += 1
-
-
-def iter_chunks(file: IO[bytes], name: str, delimiter: bytes = b"", limit: int | None = None) -> Iterator[bytes]:
-    """Yield the rest of a file. Raises DataError after ``limit`` bytes, or if a whole row has no ``delimiter``."""
-    total = undelimited = 0
+def iter_chunks(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the rest of a file."""
     while chunk := file.read(_CHUNK_BYTES):
+        yield chunk
+
+
+def split_lines(pieces: Iterable[str], name: str, end: str = "\n") -> Iterator[str]:
+    r"""Yield the lines of a text, with ``\n`` in place of each ``end``. Raises DataError for one that is too long."""
+    number = 1
+    unfinished: list[str] = []
+    for piece in pieces:
+        *lines, rest = piece.split(end)
+        if lines:
+            lines[0] = "".join([*unfinished, lines[0]])
+            unfinished.clear()
+        yield from (line + "\n" for line in lines)
+        number += len(lines)
+        unfinished.append(rest)
+        if sum(map(len, unfinished)) > MAX_ROW_BYTES:
+            raise build_size_error(f"{name}:{number}")
+    if last := "".join(unfinished):
+        yield last
+
+
+def limit_chunks(
+    chunks: Iterable[AnyStr], name: str, delimiter: AnyStr | None = None, limit: int | None = None
+) -> Iterator[AnyStr]:
+    """Yield the chunks of a file. Raises DataError after ``limit`` bytes, or if a whole row has no ``delimiter``."""
+    total = undelimited = 0
+    for chunk in chunks:
         total = total + len(chunk)
-        undelimited = 0 if delimiter in chunk else undelimited + len(chunk)
+        undelimited = 0 if delimiter is None or delimiter in chunk else undelimited + len(chunk)
         if undelimited > MAX_ROW_BYTES:
             raise build_size_error(name)
         if limit is not None and total > limit:
@@ -45,12 +61,3 @@ def iter_chunks(file: IO[bytes], name: str, delimiter: bytes = b"", limit: int |
                 "decompress it first, or save it as JSONL or CSV, which are streamed",
             )
         yield chunk
-
-
-def read_rest(file: io.BufferedReader, name: str, delimiter: bytes = b"") -> bytes:
-    """Return the rest of a file, within `MAX_EXPANDED_BYTES` if it is being decompressed."""
-    if isinstance(file.raw, io.FileIO):
-        return file.read()
-    content = io.BytesIO()
-    content.writelines(iter_chunks(file, name, delimiter, MAX_EXPANDED_BYTES))
-    return content.getvalue()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -58,7 +59,7 @@ def detect_reader(file: io.BufferedReader, name: str) -> FileReader:
         return _ARROW
     if (reader := READERS.get(get_format_suffix(PurePath(name)).lower())) is not None:
         return reader
-    if head.removeprefix(b"\xef\xbb\xbf").lstrip().startswith((b"{", b"[")):
+    if head.decode(json.detect_encoding(head), "replace").lstrip().startswith(("{", "[")):
         return _JSON
     if get_format_suffix(PurePath(name)).lower() in SPREADSHEETS:
         raise DataError(f"{name} is in an unsupported spreadsheet format", "save it as .xlsx or as CSV (UTF-8)")

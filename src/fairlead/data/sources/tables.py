@@ -12,7 +12,7 @@ from itertools import chain, islice, product
 from typing import IO, TYPE_CHECKING, Any, cast
 
 from fairlead.data.sources.arrow import remove_arrow_padding
-from fairlead.data.sources.limits import MAX_EXPANDED_BYTES, MAX_ROW_BYTES, build_size_error, iter_chunks, read_rest
+from fairlead.data.sources.limits import MAX_EXPANDED_BYTES, MAX_ROW_BYTES, build_size_error, iter_chunks, limit_chunks
 from fairlead.data.sources.rows import MAX_ROW_CHARACTERS, Row, check_row_size, clip
 from fairlead.data.sources.text_rows import decode_lines
 from fairlead.errors import DataError
@@ -282,7 +282,7 @@ def _check_workbook_size(source: io.BufferedIOBase, name: str) -> None:
         for member in (member for member in archive.infolist() if member.file_size > MAX_ROW_BYTES):
             with archive.open(member) as part:
                 limit = None if "worksheets/" in member.filename else MAX_EXPANDED_BYTES
-                deque(iter_chunks(part, name, b"<", limit), maxlen=0)
+                deque(limit_chunks(iter_chunks(part), name, b"<", limit), maxlen=0)
 
 
 def _convert_cell(value: Any) -> Any:
@@ -364,7 +364,12 @@ def _validate(batch: pyarrow.RecordBatch) -> pyarrow.RecordBatch:
 
 def _make_seekable(file: io.BufferedReader, name: str) -> io.BufferedIOBase:
     """Return the file itself, or an in-memory copy if it is being decompressed."""
-    return file if isinstance(file.raw, io.FileIO) else io.BytesIO(read_rest(file, name))
+    if isinstance(file.raw, io.FileIO):
+        return file
+    copy = io.BytesIO()
+    copy.writelines(limit_chunks(iter_chunks(file), name, limit=MAX_EXPANDED_BYTES))
+    copy.seek(0)
+    return copy
 
 
 def _read_batches(batches: Iterable[pyarrow.RecordBatch], name: str) -> Iterator[Row]:
