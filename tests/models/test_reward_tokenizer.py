@@ -16,8 +16,9 @@ from fairlead.models.heads import RewardHeads
 from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.roles import Models
 from fairlead.models.saving.card import write_card
+from fairlead.models.saving.files import finish_files
 from fairlead.models.saving.reward_tokenizer import configure_for_classifier, restore_training_tokenizer
-from fairlead.models.saving.save import finish_files, save_model
+from fairlead.models.saving.save import save_model
 from fairlead.types import Demonstration
 from tests.models.bases import save_and_load_base
 from tests.tiny import build_tiny_tokenizer, randomize_weights

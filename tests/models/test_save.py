@@ -17,7 +17,8 @@ from fairlead.models.loading.load import load_causal, load_tokenizer, read_meta
 from fairlead.models.lora.adapters import StartAdapter
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
-from fairlead.models.saving.save import finish_files, save_model
+from fairlead.models.saving.files import finish_files
+from fairlead.models.saving.save import save_model
 from tests.models.bases import load, save_and_load_base
 from tests.tiny import TREES, build_tiny_base, build_tiny_models, randomize_weights, separate_responses
 

@@ -24,7 +24,7 @@ from fairlead.models.loading.weights_hash import find_weights_folder
 from fairlead.models.lora.targets import get_embeddings
 from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.weights import StoredWeights
-from fairlead.models.saving.save import copy_processor_files, finish_files, without_generation_config
+from fairlead.models.saving.files import copy_processor_files, finish_files, without_generation_config
 from fairlead.utils.files import move
 
 if TYPE_CHECKING:

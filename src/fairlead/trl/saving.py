@@ -16,8 +16,8 @@ from torch.distributed.tensor import DTensor
 from fairlead.errors import FairleadError, ModelError, RunError
 from fairlead.models.architecture import is_multimodal
 from fairlead.models.saving.card import README, write_card
+from fairlead.models.saving.files import copy_processor_files
 from fairlead.models.saving.push import open_repository, require_public_base
-from fairlead.models.saving.save import copy_processor_files
 from fairlead.utils import messages
 
 CARD_FIELDS = {"tags": "tags", "language": "language", "license": "license", "finetuned_from": "base_model"}

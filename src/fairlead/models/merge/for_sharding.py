@@ -15,9 +15,9 @@ import torch
 from filelock import FileLock
 
 from fairlead.models.fast.fast_paths import FastPaths, MismatchError, find_failure
-from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.loading.mapped import read_mapped
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.merge.run import write_model
 from fairlead.models.merge.source import MergeSource

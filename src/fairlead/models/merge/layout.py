@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_classifier_class, get_language_model_class
 from fairlead.models.heads import RewardHeads, build_label_config
-from fairlead.models.loading.load import read_meta
+from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.reward_start import count_labels
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge.deltas import Delta

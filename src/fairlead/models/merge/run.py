@@ -22,8 +22,8 @@ from fairlead import __version__
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.models.architecture import is_multimodal
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.models.loading.load import load_tokenizer, read_meta
-from fairlead.models.loading.location import META
+from fairlead.models.loading.location import META, read_meta
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.layout import Layout
 from fairlead.models.merge.source import MergeSource
@@ -40,7 +40,7 @@ from fairlead.models.merge.verify import (
 from fairlead.models.merge.weights import DequantisedWeights, Weights
 from fairlead.models.merge.with_peft import write_with_peft
 from fairlead.models.saving.card import write_card
-from fairlead.models.saving.save import copy_processor_files, finish_files
+from fairlead.models.saving.files import copy_processor_files, finish_files
 from fairlead.results.diagnostics.outcome import warn_if_unusable
 from fairlead.utils.devices import pick_device
 from fairlead.utils.extras import require_extra

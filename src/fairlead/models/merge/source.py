@@ -13,8 +13,8 @@ import yaml
 
 from fairlead.config import QuantizeSection
 from fairlead.errors import ModelError
-from fairlead.models.loading.load import read_meta, resolve_folder
-from fairlead.models.loading.location import locate_base
+from fairlead.models.loading.folders import resolve_folder
+from fairlead.models.loading.location import locate_base, read_meta
 from fairlead.models.loading.quantize import require_known_format
 from fairlead.models.loading.weights_hash import find_weights_folder, weights_sha256
 from fairlead.models.merge.deltas import Delta

@@ -14,7 +14,7 @@ from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge.layout import set_labels
 from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.verify import Quantisation, load_with_adapters
-from fairlead.models.saving.save import without_generation_config
+from fairlead.models.saving.files import without_generation_config
 
 
 @torch.no_grad()
