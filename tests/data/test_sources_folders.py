@@ -256,9 +256,7 @@ def test_the_preferred_split_is_read_if_there_are_several(tmp_path: Path) -> Non
 
 # --- labels by name ------------------------------------------------------------------------------------------------
 
-BAD_TEXT = "The whole film is set in one café, and nothing at all happens there for two hours. I will not see it again."
-    "The whole film is set in one café, and nothing at all happens in it for two hours. I would not see it twice."
-)
+BAD_TEXT = "The whole film is set in one café, and nothing at all happens there for two hours. I will not go again."
 REVIEWS = {
     "aclImdb/README": b"x",
     "aclImdb/imdb.vocab": b"x",
