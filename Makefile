@@ -19,8 +19,7 @@ PYTEST = .venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
 .PHONY: help environment demo test test-long quick test-changed slow test-devices census selftest lint docs bench clean \
-	check wheel demo-world demo-seeds test-envs test-model test-newest test-lowest test-vllm fuzz chaos mutants peers \
-	beside near prove parity
+	check wheel demo-world demo-seeds test-envs test-model test-newest test-lowest test-vllm fuzz chaos mutants peers
 
 help: ## list the main targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -113,11 +112,3 @@ mutants: environment
 
 peers: environment
 	@bash scripts/peers
-
-# Former names of targets.
-beside: test-envs
-near: test-changed
-prove: selftest
-parity: bench-parity
-bench-%: environment
-	@bash scripts/bench $* $(ARGS)

@@ -24,7 +24,6 @@ from pydantic_core import PydanticUndefined
 
 import fairlead
 from fairlead import errors
-from fairlead._compat.settings import RENAMED, VALUES
 from fairlead.algorithms import REGISTRY, find
 from fairlead.algorithms.shared.offline.dpo_losses import LOSSES, get_loss_settings
 from fairlead.apps.cli import app
@@ -82,11 +81,6 @@ def _unwrap(text: str | None) -> str:
 # --- settings ---
 
 HEADER = ("setting", "values", "default", "meaning")
-ACCEPTED = (
-    "These earlier names still work in recipes, commands, programs and run directories. The table shows the last part "
-    "of each key; the section is unchanged. `direction` and `aggregate` belong to a sweep's search space. Giving both "
-    "names of a setting is an error."
-)
 SHARED = (
     "Several algorithms have the following settings. Write them in the algorithm's section, as in `ppo.temperature`. "
     "The defaults are those of your own recipe file, and each algorithm's section lists the ones that its command "
@@ -124,7 +118,6 @@ def settings() -> str:
     for name, values in by_recipe.items():
         described = [row for names, rows in shared.items() if name in names for row in rows]
         parts += _describe_algorithm(name, values, described)
-    parts += ["## Earlier names", ACCEPTED, table(("setting", "also accepted"), also_accepted())]
     return "\n\n".join(parts)
 
 
@@ -167,19 +160,6 @@ def _describe_algorithm(name: str, values: dict[str, str], shared: list[tuple[st
     if shared:
         parts.append("See also the [settings that it shares](#online-algorithms) with other algorithms.")
     return [*parts, table(("setting", "values", f"default of {command}", "meaning"), rows)] if rows else parts
-
-
-def also_accepted() -> list[tuple[str, ...]]:
-    """Return the current and the earlier name of each renamed setting, with its values if those were renamed too."""
-    rows: list[tuple[str, ...]] = []
-    for old, new in RENAMED.items():
-        values = [
-            (f"{new}={_format_value(new_value)}", f"{old}={_format_value(old_value)}")
-            for old_value, new_value in VALUES.get(old, {}).items()
-        ]
-        columns = zip(*values, strict=True) if values else ((new,), (old,))
-        rows.append(tuple(", ".join(f"`{text}`" for text in column) for column in columns))
-    return rows
 
 
 def _format_value(value: Any) -> str:

@@ -64,7 +64,7 @@ def test_generate_takes_texts_conversations_rows_tables_and_files(runs, tmp_path
     table.to_csv(tmp_path / "prompts.csv", index=False)
     conversations = [[{"role": "user", "content": question}] for question in QUESTIONS]
     for prompts in (conversations, table.to_dict("records"), table, tmp_path / "prompts.csv"):
-        assert respond(prompts, samples=2) == expected
+        assert respond(prompts, num_samples=2) == expected
     respond(QUESTIONS, num_samples=2, out=tmp_path / "out.jsonl")
     assert list(pandas.read_json(tmp_path / "out.jsonl", lines=True, dtype=False)["response"]) == expected
 

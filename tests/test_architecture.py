@@ -45,7 +45,7 @@ LAYERS = [
 LEVEL = {component: level for level, components in enumerate(LAYERS) for component in components}
 
 
-UNLAYERED = {"__init__", "_compat"}
+UNLAYERED = {"__init__"}
 
 
 def find_component(parts) -> str:
@@ -116,7 +116,7 @@ def test_no_component_imports_from_a_higher_layer() -> None:
         for path in MODULES
         if get_component(path) not in UNLAYERED
         for line, imported in list_imported_components(path)
-        if imported not in ("__version__", "_compat") and not may_import(get_component(path), imported)
+        if imported != "__version__" and not may_import(get_component(path), imported)
     ]
     assert violations == []
 
@@ -156,10 +156,6 @@ def test_an_intervention_reads_no_log_and_no_other_intervention(name: str) -> No
     assert not re.search(r"\.folder\b|\bopen\(|read_json", path.read_text("utf-8"))
 
 
-def test_the_former_fields_of_the_context_import_nothing_of_fairlead() -> None:
-    assert not list(list_imported_components(PACKAGE / "_compat" / "context.py"))
-
-
 def test_ops_import_torch_and_the_standard_library_only() -> None:
     violations = [
         (path.name, name)
@@ -185,10 +181,12 @@ def test_the_demo_world_imports_only_the_standard_library_and_the_demo_package(n
 @pytest.mark.parametrize("prefix", ["training/", "results/tracking/", "apps/cli/verbs.py"])
 def test_algorithm_independent_code_names_no_algorithm(prefix: str) -> None:
     pattern = re.compile(rf"\b(?:{'|'.join(map(re.escape, REGISTRY))})\b")
+    # The migration describes the algorithms of past releases, so a new algorithm needs no entry there.
+    migration = PACKAGE / "results" / "tracking" / "upgrade.py"
     mentions = [
         f"{path.relative_to(PACKAGE)}:{number}: {line.strip()}"
         for path in MODULES
-        if path.relative_to(PACKAGE).as_posix().startswith(prefix)
+        if path.relative_to(PACKAGE).as_posix().startswith(prefix) and path != migration
         for number, line in enumerate(path.read_text("utf-8").splitlines(), start=1)
         if pattern.search(line)
     ]

@@ -42,18 +42,3 @@ def test_a_page_of_the_manual_is_found_by_name_path_or_link() -> None:
         assert find_name(query, pages) == "reference/data-formats"
     with pytest.raises(ConfigError, match="no page 'data-format'\nhint: did you mean data-formats"):
         find_name("data-format", pages)
-
-
-@pytest.mark.parametrize(
-    ("former", "heading"),
-    [
-        ("merge", "## Merge"),
-        ("docs/concepts/roles.md", "## Roles on one base model"),
-        ("verification", "## Verification"),
-        ("concepts/architecture", "## Packages"),
-        ("alarms", "## Alarms"),
-    ],
-)
-def test_the_former_name_of_a_page_finds_its_subject(former, heading):
-    pages = find_pages()
-    assert heading in pages[find_name(former, list(pages))].read_text("utf-8").splitlines()

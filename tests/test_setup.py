@@ -157,20 +157,6 @@ def test_make_alone_lists_about_a_dozen_targets():
     assert len(lines) <= 14 and all(len(words) == 3 for words in lines)
 
 
-@pytest.mark.parametrize(
-    ("target", "command"),
-    [
-        ("beside", "scripts/beside lm-eval"),
-        ("near", "changed_tests.py"),
-        ("prove", "fairlead selftest"),
-        ("parity", "scripts/bench parity"),
-        ("bench-real-quality", "scripts/bench real-quality"),
-    ],
-)
-def test_the_former_names_of_targets_still_work(target, command):
-    assert command in run_make("--dry-run", target).stdout
-
-
 def test_the_index_of_benchmarks_lists_existing_programs():
     listing = subprocess.run(["bash", "scripts/bench", "dp0"], cwd=ROOT, capture_output=True, text=True)
     assert listing.returncode == 2 and "no benchmark called 'dp0'" in listing.stderr

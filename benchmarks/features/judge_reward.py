@@ -61,7 +61,7 @@ def train(judge: str, steps: int, folder: Path, classifier: Any) -> dict[str, An
     run = fairlead.train("grpo", settings, model=POLICY, data=build_prompts(TRAIN_TOPICS), eval_data=heldout)
     log = [json.loads(line) for line in (run.path / "metrics.jsonl").read_text("utf-8").splitlines()]
     before, after = (
-        fairlead.generate(model, heldout, {"data.template": "plain"}, samples=8, max_new_tokens=NEW_TOKENS)
+        fairlead.generate(model, heldout, {"data.template": "plain"}, num_samples=8, max_new_tokens=NEW_TOKENS)
         for model in (POLICY, run)
     )
     old, new = (measure_sentiment(classifier, [row["response"] for row in rows]) for rows in (before, after))
@@ -85,7 +85,9 @@ def label(judge: str, num_pairs: int, folder: Path, classifier: Any) -> dict[str
     """Label pairs of the untrained model's responses, and count how often the classifier agrees."""
     samples, out = folder / "samples.jsonl", folder / "pairs.jsonl"
     prompts = build_prompts(HELDOUT_TOPICS)[:num_pairs]
-    fairlead.generate(POLICY, prompts, {"data.template": "plain"}, samples=2, max_new_tokens=NEW_TOKENS, out=samples)
+    fairlead.generate(
+        POLICY, prompts, {"data.template": "plain"}, num_samples=2, max_new_tokens=NEW_TOKENS, out=samples
+    )
     try:
         result = fairlead.label(samples, judge=judge, rubric=RUBRIC, out=out)
     except fairlead.FairleadError as error:  # A judge that is too weak is a result too.

@@ -193,7 +193,7 @@ def planned_peak(settings: Mapping[str, Any]) -> int:
     from fairlead.run.roles import build_models
 
     run_recipe = resolve(settings).recipe
-    return plan_run(run_recipe, find(run_recipe.algorithm), build_models).worst
+    return plan_run(run_recipe, find(run_recipe.algorithm), build_models).peak_bytes
 
 
 def write_in_order(path: Path, rows: Sequence[Mapping[str, Sequence[int]]]) -> str:

@@ -21,7 +21,7 @@ Sample = Callable[[list[str], Sampling, int], int]
 
 def open_engine(job: dict[str, Any]) -> Sample:
     section = ModelSection(path=job["model"], adapter=AdapterSection(rank=job["rank"]), **job["options"])
-    tokenizer, template = load.tokenizer_for(section, ())
+    tokenizer, template = load.load_recipe_tokenizer(section, ())
     base = load.load_base(section, tokenizer, template, seed=0, device=torch.device("cpu"))
     models = Models(base, ("policy",), adapter=section.adapter)
     renderer = Renderer(tokenizer, max_length=512, max_prompt_length=128)

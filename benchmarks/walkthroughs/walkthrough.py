@@ -23,7 +23,7 @@ from benchmarks.common.pipelines import RESULTS, ROOT, Row, about, read_json, re
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
-from fairlead.results.diagnostics.heldout import compare_rows, estimate_mean
+from fairlead.results.diagnostics.heldout import compare_rows, estimate_effect
 
 PAGES = ROOT / "docs" / "walkthroughs"
 SVG_STYLE: Any = {"svg.hashsalt": "fairlead", "svg.fonttype": "none", "font.size": 9, "font.family": "sans-serif"}
@@ -57,7 +57,7 @@ def read_heldout(run: Path) -> list[Row]:
     for column in (column for column in SCORE_COLUMNS if column in first and column in last):
         before, after = (np.array(row[column], float) for row in (first, last))
         sides = {"before": before, "after": after, "change": after - before}
-        estimates = {side: asdict(estimate_mean(values, np.array(last["prompts"]))) for side, values in sides.items()}
+        estimates = {side: asdict(estimate_effect(values, np.array(last["prompts"]))) for side, values in sides.items()}
         figures.append({"metric": SCORE_COLUMNS[column], **estimates})
     return figures
 

@@ -5,9 +5,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from fairlead._compat.imports import find_current_module as _find_current_module
-from fairlead._compat.imports import install as _install_former_names
-
 if TYPE_CHECKING:
     from fairlead.api import generate as generate
     from fairlead.api import load as load
@@ -89,11 +86,6 @@ if not TYPE_CHECKING:  # A type checker would accept any name in a module with _
     def __getattr__(name: str) -> Any:
         """Import a public name when it is first used, so that `import fairlead` is fast."""
         if name not in _HOMES:
-            if current_name := _find_current_module(f"fairlead.{name}"):
-                return importlib.import_module(current_name)
             raise AttributeError(f"module 'fairlead' has no attribute {name!r}")
         module = importlib.import_module(_HOMES[name])
         return module if name == "export" else getattr(module, name)  # That package is callable.
-
-
-_install_former_names()

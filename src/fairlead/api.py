@@ -56,7 +56,6 @@ def generate(
     *,
     out: Location | None = None,
     num_samples: int | None = None,
-    samples: int | None = None,
     best_of: int | None = None,
     reward: Location | Mapping[str, Any] | None = None,
     **sampling: Any,
@@ -72,7 +71,6 @@ def generate(
         settings: the settings of `fairlead generate`, for those with a dot in their name, such as `model.device`.
         out: a JSONL file to write the rows to. An interrupted call with the same `out` resumes.
         num_samples: the number of responses per prompt.
-        samples: an alias of `num_samples`.
         best_of: sample this many responses per prompt, and keep the one that `reward` scores highest.
         reward: a reward run, `rule:NAME`, `module:function`, or a mapping as in a recipe.
         **sampling: settings such as `temperature`, `top_p`, `top_k`, `max_new_tokens` and `seed`, and the `tools`,
@@ -83,7 +81,7 @@ def generate(
             "generate cannot use a function or a loaded model as its reward",
             hint="pass the rows to fairlead.score, or name the function as module:function",
         )
-    options = {"num_samples": samples if num_samples is None else num_samples, "best_of": best_of, "reward": reward}
+    options = {"num_samples": num_samples, "best_of": best_of, "reward": reward}
     options = {name: value for name, value in options.items() if value is not None}
     objects = {name: sampling.pop(name) for name in ("tools", "environment_factory", "agent") if name in sampling}
     overrides = read_settings(settings) | read_settings(sampling | options)

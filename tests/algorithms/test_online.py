@@ -11,6 +11,7 @@ import torch
 from tests.tiny import build_tiny_models, collect_gradients, randomize_weights, relative_error
 
 from fairlead.algorithms import grpo, ppo, reinforce, rloo
+from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSettings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.pack import rollout_batch, split_by_response, token_batch, token_fields
@@ -93,7 +94,7 @@ def test_ppo_without_clipping_equals_advantage_actor_critic() -> None:
 
 
 def test_a_value_warm_up_step_with_a_detached_trunk_only_trains_the_value_head() -> None:
-    settings = ppo.Settings(value=ppo.ValueSettings(detach=True))
+    settings = ppo.Settings(value=ValueSettings(detach=True))
     model = build_tiny_models(ROLES, value_trunk="detached")
     tokens = dict(_estimate(ppo, _make_experience(model, SINGLE), settings).tokens)
     tokens["advantages"] = [torch.zeros_like(row) for row in tokens["advantages"]]
@@ -280,7 +281,7 @@ def test_the_gradient_is_the_same_however_the_minibatch_is_split(
 
 @pytest.mark.parametrize("own_adapter", [False, True])
 def test_an_update_needs_one_forward_pass_per_trunk(own_adapter: bool) -> None:
-    settings = ppo.Settings(value=ppo.ValueSettings(trunk="adapter" if own_adapter else "policy"))
+    settings = ppo.Settings(value=ValueSettings(backbone="adapter" if own_adapter else "policy"))
     model = build_tiny_models(ROLES, lora=True, value_trunk="adapter" if own_adapter else "shared")
     batch = _make_batch(SINGLE, _estimate(ppo, _make_experience(model, SINGLE), settings).tokens)
     forwards: list[int] = []

@@ -1,5 +1,7 @@
 """Measurements that share a forward pass give the results of separate passes."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 from tests.algorithms.letters import TASK, score_letter
@@ -7,6 +9,7 @@ from tests.algorithms.letters import TASK, score_letter
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, compute_response_logprobs, merge_by_prompt
+from fairlead.algorithms.shared.preferred import _compute_preferred_logprobs
 from fairlead.apps.conformance.case import prompts
 from fairlead.apps.conformance.staged import assemble_run
 from fairlead.data.rendering.render import Tree
@@ -35,15 +38,14 @@ def test_the_baseline_reuses_the_calibrations_pass_over_the_chosen_responses(tmp
     for reused, separate in zip(baseline.preferred, baseline.score(baseline.preferred), strict=True):
         assert reused.logprobs == pytest.approx(separate.logprobs, abs=1e-5)
         assert reused.dependence == pytest.approx(separate.dependence, abs=1e-5)
-    assert len(stage.opened["preferred_logprobs"]) == 2
+    assert len(stage._results[_compute_preferred_logprobs]) == 2
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_the_first_evaluation_reuses_the_reference_only_if_the_policy_equals_it(tmp_path, is_moved):
     rows = [{"prompt": prompt, "chosen": "c", "rejected": "a"} for prompt in ("a b", "b c", "c a")]
     run = assemble_run(TASK, "dpo", {"train.steps": 1, "train.micro_batch_tokens": 16}, rows * 4, tmp_path)
-    stage = run.stage
-    stage.eval_records = stage.records
+    stage = replace(run.stage, eval_records=run.stage.records)
     evaluate = find("dpo").evaluation(stage)
     if is_moved:
         run.move()
@@ -52,7 +54,7 @@ def test_the_first_evaluation_reuses_the_reference_only_if_the_policy_equals_it(
     metrics = evaluate()
     num_passes = len(calls)
     calls.clear()
-    stage.step = lambda: 1
+    stage.position.clock.step = 1
     assert evaluate() == metrics
     assert len(calls) > 1
     assert num_passes == (len(calls) if is_moved else 1)

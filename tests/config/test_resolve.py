@@ -234,7 +234,7 @@ def test_an_invalid_value_is_reported_with_its_location_and_value(
     [
         ("data:\n  path: 3\n", {"data.path"}),
         ("data:\n  path: [a, 3]\n", {"data.path", "data.path.1"}),
-        ("model:\n  adapter: {targets: [q, 3]}\n", {"model.adapter.target_modules", "model.adapter.target_modules.1"}),
+        ("model:\n  adapter: {target_modules: [q, 3]}\n", {"model.adapter.target_modules", "model.adapter.target_modules.1"}),
         ("train:\n  save_every: 2.5\n", {"train.save_every"}),
         ("mine:\n  mixed: 1.5\n", {"mine.mixed"}),
         ("mine:\n  mixed: {depth: 0}\n", {"mine.mixed", "mine.mixed.depth"}),
@@ -315,7 +315,7 @@ def test_a_python_mapping_and_overrides_resolve_like_a_file() -> None:
 
 def test_a_resolved_recipe_resolves_to_itself(tmp_path: Path) -> None:
     """The recipe that a run saves can be run again."""
-    first = load(tmp_path, "optim: {betas: [0.8, 0.9]}\nmodel: {adapter: {targets: [q, v]}}\nmine: {beta: 2}\n")
+    first = load(tmp_path, "optim: {betas: [0.8, 0.9]}\nmodel: {adapter: {target_modules: [q, v]}}\nmine: {beta: 2}\n")
     again = load_recipe(first.as_dict(), settings_of=settings_of)
     assert again.recipe == first.recipe
     assert again.as_dict() == first.as_dict()
@@ -489,7 +489,7 @@ def test_automatic_epochs_repeat_a_small_dataset(epochs: float | str, steps: int
 def test_reading_a_recipe_needs_no_torch(tmp_path: Path) -> None:
     (tmp_path / "r.yaml").write_text("algorithm: mine\n")
     code = (
-        "import sys; from fairlead.config import Section; from fairlead.config_resolve import load_recipe;"
+        "import sys; from fairlead.config import Section; from fairlead.config.resolve import load_recipe;"
         f"load_recipe({str(tmp_path / 'r.yaml')!r}, settings_of=lambda name: (name, Section));"
         "print('torch' in sys.modules)"
     )

@@ -4,6 +4,7 @@ import pytest
 
 from fairlead.data.conversations import find_openers
 from fairlead.data.heldout import prompt_key
+from fairlead.results.tracking.upgrade import upgrade_manifest
 from fairlead.run.data import PythonInputs, follow_manifest, load_splits
 from fairlead.run.resolve import resolve
 from fairlead.types import Demonstration
@@ -39,8 +40,8 @@ def test_no_conversation_is_in_both_splits(rows):
     assert training.isdisjoint(heldout) and len(heldout) in (7, 8)
 
 
-def test_a_stored_run_keeps_its_split():
-    training, heldout = split(write_log(), {"loader_version": 3})
+def test_a_run_that_divided_conversations_keeps_its_split():
+    training, heldout = split(write_log(), upgrade_manifest({"loader_version": 2}, {}))
     assert training & heldout
 
 

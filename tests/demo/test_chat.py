@@ -90,11 +90,3 @@ def test_a_real_chat_model_learns_to_answer_in_one_short_sentence(tmp_path: Path
     before, _, after = run_chat(tmp_path / "chat")["models"].values()
     assert after["metrics"]["short"]["low"] > before["metrics"]["short"]["high"]
     assert after["metrics"]["right"]["mean"] >= before["metrics"]["right"]["low"]
-
-
-def test_a_demo_that_an_earlier_version_began_resumes_with_its_own_pipeline(tmp_path, monkeypatch):
-    stored = tmp_path / "demo" / "pipeline.yaml"
-    stored.parent.mkdir()
-    stored.write_text("name: demo\nstages: {}\n")
-    monkeypatch.setattr("fairlead.apps.pipeline.run_pipeline", lambda source, _: source)
-    assert run_rlhf(stored.parent) == stored

@@ -53,10 +53,10 @@ def test_the_three_entry_points_give_a_job_the_same_plan(tmp_path, is_4bit):
         plan_in(tmp_path / entry, replace(job, entry=entry, settings=fields if entry == "trl" else settings)).plan
         for entry in ("command", "loaded", "trl")
     )
-    assert first.checkpointing and first.worst < (8 if is_4bit else 24) * GB
+    assert first.checkpointing and first.peak_bytes < (8 if is_4bit else 24) * GB
     for plan in others:
         assert (plan.parts, plan.adjusted) == (first.parts, first.adjusted)
-        assert (plan.free, plan.peak_bytes) == pytest.approx((first.free, first.worst), rel=0.01)
+        assert (plan.free, plan.peak_bytes) == pytest.approx((first.free, first.peak_bytes), rel=0.01)
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from fairlead.utils import files, system
 HOLDER = """
 import os, pathlib, sys, time
 from fairlead.utils import files
-from fairlead.run.signals import asked_to_stop
-with asked_to_stop(print, "") as asked, files.lock(pathlib.Path(sys.argv[1])):
+from fairlead.run.signals import collect_stop_signals
+with collect_stop_signals(print, "") as asked, files.lock(pathlib.Path(sys.argv[1])):
     print(os.getpid(), flush=True)
     while not asked:
         time.sleep(0.01)

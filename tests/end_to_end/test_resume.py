@@ -125,7 +125,7 @@ RANDOM_PAIRS = {"online_dpo.num_samples": 3, "online_dpo.pairs": "random", "onli
         ("ppo", {}),
         ("ppo", STATEFUL_PPO),
         ("ppo", {"model.scratch": SCRATCH | {"num_layers": 2}, "model.num_layers_unfrozen": 1}),
-        ("grpo", {"grpo.drop": ["zero_std"]}),
+        ("grpo", {"grpo.drop_responses": ["zero_std"]}),
         ("raft", FILTERED_RAFT),
         ("raft", RESETTING_RAFT),
         ("rft", POOLED_RFT),

@@ -179,7 +179,7 @@ def test_random_walks_run_from_the_graph_to_the_evaluation(tmp_path: Path) -> No
         "stages.pretrain.train.steps": 2,
         # No walk reaches the goal this early, and equal scores would give no pairs.
         "stages.online_dpo.online_dpo.reward": "tests.end_to_end.rows:brevity",
-        "stages.evaluation.draws": 1,
+        "stages.evaluation.num_samples": 1,
     }
     summary = run_pipeline("random-walks", overrides)
     assert summary["status"] == "finished"

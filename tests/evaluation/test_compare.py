@@ -79,7 +79,7 @@ def test_without_a_judge_there_are_no_strengths_and_responses_are_cached(
 def test_a_single_path_or_result_is_evaluated_and_compared_with_its_start(runs: Runs, tmp_path: Path) -> None:
     overrides = settings(tmp_path, "more", **{"model.path": str(runs.reference), "train.steps": 1})
     result = train({"algorithm": "sft"}, overrides, data=DEMONSTRATIONS)
-    expected = evaluate([str(result.path)], prompts=PROMPTS, scores={"score": brevity}, draws=2, **SAMPLING)
+    expected = evaluate([str(result.path)], prompts=PROMPTS, scores={"score": brevity}, num_samples=2, **SAMPLING)
     for single in (str(result.path), result.path, result):
         assert evaluate(single, prompts=PROMPTS, reward=brevity, num_samples=2, **SAMPLING) == expected
     assert compare(result, PROMPTS, out=tmp_path / "out", **SAMPLING).models == ("more", "reference")

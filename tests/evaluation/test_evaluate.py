@@ -24,7 +24,7 @@ from fairlead.rollout.rewards.reward_model import ModelReward
 from fairlead.run.train import train
 from fairlead.types import Prompt, Rollout
 
-SAMPLING: dict[str, Any] = {"max_new_tokens": 6, "num_prompts": 5, "draws": 2}
+SAMPLING: dict[str, Any] = {"max_new_tokens": 6, "num_prompts": 5, "num_samples": 2}
 
 
 def count_letters(outputs: Sequence[str], **_: Any) -> list[float]:
@@ -184,7 +184,7 @@ def test_best_of_n_is_selected_by_one_score_and_measured_by_all(runs: Runs):
     """The best of four samples has a higher selection score than the reference, close to the expected maximum."""
     scores = {"letters": count_letters, "word": names_the_word}
     kwargs = {"prompts": PROMPTS, "scores": scores, "reference": runs.reference, "num_prompts": 12, "max_new_tokens": 6}
-    results = evaluate([runs.reference], best_of=4, best_by="letters", draws=4, **kwargs)
+    results = evaluate([runs.reference], best_of=4, best_by="letters", num_samples=4, **kwargs)
     folder = runs.reference / "evaluation"
     rows = [json.loads(line) for line in (folder / "best_of_4.jsonl").read_text("utf-8").splitlines()]
     best, others = results["best_of_4"], [row["scores"]["letters"] for row in read_evaluation(runs.reference)[1]]

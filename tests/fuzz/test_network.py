@@ -40,7 +40,7 @@ for name in ("sft", "reward", "dpo", "kto"):
 for name, algorithm in {"ppo": "ppo", "ppo_no_kl": "ppo", "raft": "raft"}.items():
     online = ("rollout_size=4", "max_new_tokens=8", "num_eval_prompts=2")
     small += [f"stages.{name}.{algorithm}.{key}" for key in online]
-small += [f"stages.evaluation.{key}" for key in ("num_prompts=4", "max_new_tokens=8", "draws=1")]
+small += [f"stages.evaluation.{key}" for key in ("num_prompts=4", "max_new_tokens=8", "num_samples=1")]
 sys.argv = ["fairlead", "pipeline", "demo", f"data.path={folder / 'site'}", "name=small", f"directory={folder}", *small]
 main()
 """

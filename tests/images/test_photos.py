@@ -1,6 +1,5 @@
 """Large photos are decoded once and only when they are needed, and their copies are small and anonymous."""
 
-import hashlib
 import shutil
 import threading
 import weakref
@@ -24,7 +23,7 @@ from fairlead.trl import SFTConfig, SFTTrainer
 from fairlead.types import Preference, Prompt
 from tests.images.encoding import encode
 from tests.images.tiny import FAMILIES, draw
-from tests.released.resume import stop_after_step
+from tests.released.resume import stop_after_step, store_as_version
 
 PLACE = b"Harbour Road"
 SETTINGS = {"train.steps": 4, "train.batch_size": 4, "train.num_samples": 0, "train.retention": False}
@@ -143,17 +142,16 @@ def test_a_run_decodes_each_photo_once_even_if_it_is_resumed(get_model, decoders
 
 
 @pytest.mark.slow
-def test_a_run_of_version_0_3_resumes_with_its_photos_at_full_size(get_model, monkeypatch):
+def test_a_run_of_version_0_3_resumes_with_reduced_photos_and_a_notice(get_model, monkeypatch):
     write_rows(8)
     inputs = {"model": get_model("idefics3"), "data": "rows.jsonl"}
     with monkeypatch.context() as former, stop_after_step(1), pytest.raises(Terminated):
-        former.setattr("fairlead.run.manifest.LOADER_VERSION", 2)
         former.setattr("fairlead.run.data.REDUCED_SIZE", -1)
         fairlead.train("sft", SETTINGS, **inputs)
+    store_as_version(Path("runs/sft"), 2)
     shutil.rmtree("cache")
     assert fairlead.train("sft", SETTINGS, **inputs).summary["steps"] == 4
-    pixels = ImageOps.exif_transpose(codec.read_header(take_photo(0))).tobytes()
-    assert store.open_image(hashlib.sha256(b"(300, 400)" + pixels).hexdigest()[:21]).tobytes() == pixels
+    assert Path("runs/sft/train.log").read_text("utf-8").count("images at their full size") == 1
 
 
 @pytest.mark.sample("qwen2_5_vl")

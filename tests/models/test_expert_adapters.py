@@ -25,7 +25,7 @@ from fairlead.trl import DPOConfig, DPOTrainer
 from fairlead.types import Prompt, Sampling
 from fairlead.utils import devices
 from tests.census.models import build_model, save_checkpoint
-from tests.released.resume import stop_after_step
+from tests.released.resume import stop_after_step, store_as_version
 from tests.tiny import randomize_weights
 
 pytestmark = pytest.mark.whole_runs
@@ -228,8 +228,8 @@ def test_a_run_of_version_0_3_in_which_the_seven_targets_left_out_the_experts_co
     inputs = {"model": save_checkpoint("glm4_moe", tmp_path / "base"), "data": PAIRS}
     settings = SHORT | {"model.adapter.target_modules": SEVEN}
     with monkeypatch.context() as former, stop_after_step(1), pytest.raises(Terminated):
-        former.setattr("fairlead.run.manifest.LOADER_VERSION", 2)
         former.setattr("fairlead.models.lora.targets._list_expert_names", lambda _: {})
         fairlead.train("sft", settings, **inputs)
+    store_as_version(tmp_path / "runs/sft", 2)
     later = fairlead.train("orpo", SHORT, model=fairlead.train("sft", settings, **inputs), data=PAIRS)
     assert all("self_attn" in name for name in read_shapes(later.path / "model"))

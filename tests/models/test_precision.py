@@ -159,7 +159,6 @@ def test_wide_models_use_medium_matmul_precision_on_a_cpu_with_amx(monkeypatch: 
     assert choose(512, matmul_precision="highest") == "highest" and choose(64, matmul_precision="medium") == "medium"
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: False, raising=False)
     assert choose(512) == "highest"
-    assert ModelSection.model_validate({"tf32": True}).matmul_precision == "high"
 
 
 def test_adapters_do_not_upcast_hidden_states_under_autocast() -> None:

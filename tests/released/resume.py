@@ -31,6 +31,14 @@ def stop_after_step(step: int) -> Any:
     return mock.patch.object(Checkpointer, "after_step", stop)
 
 
+def store_as_version(run: Path, loader_version: int) -> None:
+    """Make the manifest of a new run look like that of an earlier version, for cases that no archive has."""
+    file = run / "manifest.json"
+    manifest = json.loads(file.read_text("utf-8"))
+    del manifest["chosen"], manifest["heldout_prompts"]
+    file.write_text(json.dumps(manifest | {"loader_version": loader_version}), "utf-8")
+
+
 def read_losses(run: Path) -> dict[int, float]:
     rows = map(json.loads, (run / "metrics.jsonl").read_text("utf-8").splitlines())
     return {row["step"]: row["loss"] for row in rows if "loss" in row}

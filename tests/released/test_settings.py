@@ -1,115 +1,98 @@
-"""Checks that every setting of 22ddf60 is accepted with its original name and values, and keeps its meaning."""
+"""The recipes that the releases stored keep their meaning, but a former name in a new command is unknown."""
 
-import json
-from pathlib import Path
-from typing import Any
+import importlib
 
 import pytest
-from fairlead.sweep.space import Space
-from pydantic import Field
+import yaml
 
-from fairlead._compat.recipes import drop_added_defaults, normalise_settings
-from fairlead._compat.releases import ADDED
-from fairlead._compat.retired import as_released
-from fairlead._compat.settings import RENAMED
-from fairlead.algorithms.grpo import Settings
-from fairlead.config import AdapterSection
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
+from fairlead.results.tracking.upgrade import upgrade_metrics, upgrade_recipe, upgrade_sweep
 from fairlead.run.resolve import resolve
+from tests.released.archives import HERE, RELEASES, read_json
 
-RECIPES: dict[str, dict[str, Any]] = json.loads((Path(__file__).parent / "22ddf60-settings.json").read_text("utf-8"))
-"""The settings of each built-in recipe as that release resolved them, with model M and data D where required."""
+ADDED = {
+    "data.cut_conversations": False,
+    "data.min_score": None,
+    "data.train_on_empty_reasoning": True,
+    "data.truncate_prompts": False,
+    "grpo.pace": "even",
+    "grpo.scale_epsilon": 0.0,
+    "online_dpo.reward_scaling": "none",
+    "optim.kl_budget": None,
+    "optim.timing": "inclusive",
+    "orpo.sft_on_prompt": False,
+    "ppo.group_baseline": False,
+    "reward.head_init": "random",
+    "train.retention": False,
+    "train.safeguards": False,
+}
+"""Settings that some release lacks and that affect training, each with the value that describes what it did."""
 
 
-def get_path_overrides(name: str) -> dict[str, Any]:
-    recipe = RECIPES[name]
-    return (
-        {}
-        if recipe["model"]["scratch"]
-        else {"model.path": recipe["model"]["path"], "data.path": recipe["data"]["path"]}
-    )
+def load_stored(recipe):
+    return flatten(resolve(upgrade_recipe(recipe)).as_dict())
 
 
-@pytest.mark.parametrize("name", RECIPES)
-def test_a_built_in_recipe_resolves_to_the_same_settings_as_in_the_release(name: str) -> None:
-    """The match must be exact, because unfinished pipelines compare hashes of the settings."""
-    assert flatten(drop_added_defaults(as_released(resolve(name, get_path_overrides(name))))) == flatten(RECIPES[name])
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_recipe_of_a_release_loads_with_its_own_values(release):
+    """This fails if a setting is removed, or a default of the schema is changed, without a step in `upgrade.py`."""
+    for name, recipe in read_json(HERE / f"{release}-settings.json").items():
+        upgraded, loaded = upgrade_recipe(recipe), load_stored(recipe)
+        assert upgrade_recipe(upgraded) == upgraded, name
+
+        stored = {key: value for key, value in flatten(upgraded).items() if not key.startswith("auto")}
+        expected = {key: value for key, value in ADDED.items() if key in loaded} | stored
+        assert {key: loaded[key] for key in expected} == expected, name
 
 
-@pytest.mark.parametrize("name", RECIPES)
-def test_old_names_are_accepted_in_a_file_and_on_the_command_line(name: str) -> None:
-    from_file = resolve(RECIPES[name])
-    assert normalise_settings(from_file.as_dict()) == normalise_settings(RECIPES[name])
-    sections = {name: section for name, section in RECIPES[name].items() if isinstance(section, dict)}
-    settings = {f"{name}.{key}": value for name, section in sections.items() for key, value in section.items()}
-    # The release did not have these settings, so the command would get the values of the current recipe.
-    settings |= {
-        key: ADDED[key]
-        for key in (
-            "reward.head_init",
-            "online_dpo.reward_scaling",
-            "train.safeguards",
-            "train.select_model",
-            "train.retention",
-            "optim.timing",
-            "data.train_on_empty_reasoning",
-            "data.min_score",
-            "data.cut_conversations",
-            "ppo.group_baseline",
-        )
-        if key.split(".")[0] in sections
+def test_former_names_and_values_are_converted():
+    recipe = {
+        "algorithm": "ppo",
+        "model": {"tf32": True, "adapter": {"last": 2}},
+        "data": {"labels": {"last": "good"}},
+        "ppo": {"rollout_rows": 8, "optimizer": "fresh", "loss_over": "token", "value": {"trunk_gradient": False}},
     }
-    settings |= {"grpo.pace": ADDED["pace"]} if name == "grpo" else {}
-    settings |= {"data.truncate_prompts": False} if name == "reward" else {}
-    assert resolve(name, settings).as_dict() == from_file.as_dict()
+    expected = {
+        "model.matmul_precision": "high",
+        "model.adapter.last_n_layers": 2,
+        "data.labels.last": "good",
+        "ppo.generation_batch_size": 8,
+        "ppo.reset_optimizer": True,
+        "ppo.loss_agg_mode": "token-mean",
+        "ppo.value.detach": True,
+    }
+    assert flatten(upgrade_recipe(recipe)) == {"algorithm": "ppo", **expected}
 
 
-def test_the_recipes_cover_every_renamed_setting_except_those_of_other_files() -> None:
-    known = {part for recipe in RECIPES.values() for key in flatten(recipe) for part in key.split(".")}
-    assert set(RENAMED) - known == {"goal", "read", "double", "mixed"} - known
+def test_the_space_of_a_sweep_and_the_metrics_are_converted():
+    stored = {"goal": "max", "read": "best", "space": {"grpo.kl_in": {"choice": ["reward", "loss"]}}}
+    space = {"grpo.use_kl_loss": {"choice": [False, True]}}
+    assert upgrade_sweep(stored) == {"direction": "maximize", "aggregate": "best", "space": space}
+    assert upgrade_metrics({"step": 1, "safeguards/bound": 0.5}) == {"step": 1, "interventions/reward_bound": 0.5}
 
 
-def test_the_python_api_accepts_old_names() -> None:
-    settings = Settings(rollout_rows=8, kl_in="reward", kl_estimator="k1", drop=["alike"])  # pyright: ignore
-    assert (settings.generation_batch_size, settings.use_kl_loss, settings.drop_responses) == (8, False, ("zero_std",))
-    assert (settings.rollout_rows, settings.kl_in, settings.drop) == (8, "reward", ["alike"])
-    assert settings.model_copy(update={"rollout_rows": 9}).generation_batch_size == 9
-    assert AdapterSection(last=2).last_n_layers == 2  # pyright: ignore
-    assert not hasattr(AdapterSection(), "rollout_rows")
-    space = Space.model_validate({"metric": "loss", "goal": "max", "read": "best", "space": {"seed": {"int": [1, 2]}}})
-    assert (space.direction, space.aggregate, space.goal) == ("maximize", "best", "max")
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        (["+length_penalty"], None),
+        (["+length_penalty", "-kl_steering"], ["-kl_steering"]),
+        (["length_penalty"], []),
+        ([], []),
+    ],
+)
+def test_a_list_of_interventions_keeps_its_meaning_without_the_removed_ones(entries, expected):
+    assert upgrade_recipe({"train": {"interventions": entries}})["train"]["interventions"] == expected
 
 
-def test_a_subclass_can_override_a_default_under_its_old_name() -> None:
-    class CustomSettings(Settings):
-        rollout_rows: int = Field(default=7, ge=1)
-        optimizer: str = "fresh"
-
-    class DerivedSettings(CustomSettings):
-        rollout_rows: int = 11
-
-    assert (
-        CustomSettings().generation_batch_size,
-        CustomSettings().reset_optimizer,
-        CustomSettings().rollout_rows,
-    ) == (7, True, 7)
-    assert (DerivedSettings().generation_batch_size, DerivedSettings().optimizer) == (11, "fresh")
-    assert DerivedSettings(rollout_rows=3).generation_batch_size == 3
+def test_a_former_name_is_unknown_in_a_command_and_in_the_users_own_recipe(tmp_path):
+    file = tmp_path / "recipe.yaml"
+    file.write_text(yaml.safe_dump({"algorithm": "ppo", "ppo": {"rollout_rows": 8}}), "utf-8")
+    for arguments in (["ppo", ["ppo.rollout_rows=8"]], [file]):
+        with pytest.raises(ConfigError, match=r"ppo\.rollout_rows"):
+            resolve(*arguments)
 
 
-def test_old_and_new_names_conflict_within_a_file_but_a_command_overrides_the_file(tmp_path: Path) -> None:
-    file = tmp_path / "ppo.yaml"
-    file.write_text("algorithm: ppo\nppo:\n  rollout_rows: 8\n", "utf-8")
-    assert resolve(file, {"ppo.generation_batch_size": 16}).recipe.settings.generation_batch_size == 16
-    assert resolve(file).origins["ppo.generation_batch_size"] == f"{file}:3"
-    file.write_text("algorithm: ppo\nppo:\n  rollout_rows: 8\n  generation_batch_size: 16\n", "utf-8")
-    with pytest.raises(ConfigError, match=r"ppo.yaml: rollout_rows and generation_batch_size are both given"):
-        resolve(file)
-
-
-def test_an_old_name_on_the_command_line_gives_a_warning_with_the_new_name() -> None:
-    assert resolve("ppo", ["ppo.rollout_rows=8"]).warnings == (
-        "ppo.rollout_rows has been renamed to ppo.generation_batch_size",
-    )
-    assert resolve("ppo", ["ppo.generation_batch_size=8"]).warnings == ()
+def test_a_former_module_is_unknown():
+    with pytest.raises(ModuleNotFoundError, match=r"fairlead\.pipeline"):
+        importlib.import_module("fairlead.pipeline")

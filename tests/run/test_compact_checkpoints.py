@@ -12,6 +12,7 @@ from tests.ranks import launch_ranks
 from tests.scripted import save_scripted_model
 from tests.tiny import relative_error
 
+from fairlead.results.tracking.upgrade import upgrade_recipe
 from fairlead.run import disk, save, train
 from fairlead.run.monitoring import candidates
 from fairlead.run.monitoring.candidates import has_compact_checkpoints
@@ -95,12 +96,14 @@ def test_a_killed_rank_loses_nothing(rank, owner, name, num_calls, uninterrupted
         assert relative_error(read_weights(tmp_path, model), read_weights(uninterrupted[0], model)) == 0
 
 
-@pytest.mark.parametrize("is_released", [False, True])
-def test_a_released_sharded_run_keeps_its_checkpoints(is_released):
+@pytest.mark.parametrize("has_setting", [False, True])
+def test_a_sharded_run_that_was_stored_without_the_setting_keeps_all_its_checkpoints(has_setting):
+    stored = resolve("sft", ["train.shard=full"]).as_dict()
+    if not has_setting:
+        del stored["train"]["compact_checkpoints"]
     stage = SimpleNamespace(
-        recipe=resolve("sft").recipe,
+        recipe=resolve(upgrade_recipe(stored)).recipe,
         ranks=SimpleNamespace(is_sharded=True),
         models=SimpleNamespace(is_peft=False),
-        has_former_monitoring=is_released,
     )
-    assert has_compact_checkpoints(stage) is not is_released
+    assert has_compact_checkpoints(stage) is has_setting

@@ -40,7 +40,7 @@ def read_recipe(run):
 )
 def test_a_timeout_is_free_unless_it_decides_a_score(reward, keys):
     stored = resolve("grpo", {"grpo.reward": "my:score"}).as_dict()
-    changes = find_changes(stored, resolve("grpo", {"grpo.reward": reward, "train.keep_checkpoints": 9}))
+    changes = find_changes(stored, resolve("grpo", {"grpo.reward": reward, "train.keep_checkpoints": 9}), {})
     assert [change.key for change in changes] == keys
 
 

@@ -7,15 +7,15 @@ import pytest
 import transformers
 from tests.census.models import build_tokenizer, save_checkpoint
 from tests.devices.rehearsals.models import describe
-from tests.released.resume import stop_after_step
+from tests.released.resume import stop_after_step, store_as_version
 
 import fairlead
-from fairlead._compat.recipes import is_equivalent_recipe
-from fairlead._compat.releases import SHIPPED_2A63DC1, SHIPPED_F1F64BB
 from fairlead.apps.inspection import inspect
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import RunError, Terminated
+from fairlead.results.tracking.upgrade import upgrade_recipe
 from fairlead.run.data_length import list_length_limits
+from fairlead.run.identity import find_changes
 from fairlead.run.memory import sizes
 from fairlead.run.resolve import resolve
 from fairlead.types import Demonstration, Prompt
@@ -75,8 +75,8 @@ def test_a_run_that_began_with_the_recipes_own_limit_keeps_it(tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     inputs = {"model": save_checkpoint("qwen3", "base"), "data": LONG_ROWS}
     with stop_after_step(1), pytest.raises(Terminated):
-        former_defaults = SHIPPED_F1F64BB["sft"] | SHIPPED_2A63DC1["sft"]
-        fairlead.train("sft", former_defaults | SHORT | {"data.max_length": 1024}, **inputs)
+        fairlead.train("sft", SHORT | {"data.max_length": 1024, "data.cut_conversations": False}, **inputs)
+    store_as_version(Path("runs/sft"), 2)
     assert fairlead.train("sft", SHORT, **inputs).summary["tokens"] == 2048
 
 
@@ -131,7 +131,8 @@ def test_the_size_of_a_mixture_includes_its_experts(tmp_path):
 def test_a_stored_grpo_run_of_all_weights_and_a_recipe_of_the_user_stay_as_they_are():
     stored = json.loads((Path(__file__).parents[1] / "released" / "2a63dc1-settings.json").read_text("utf-8"))["grpo"]
     stored["model"]["path"] = "llama-2-7b"
-    assert is_equivalent_recipe(stored, resolve("grpo", ["model.path=llama-2-7b"]))
+    stored = upgrade_recipe(stored)
+    assert find_changes(stored, resolve("grpo", ["model.path=llama-2-7b"]), {}) == []
     assert resolve(stored).recipe.model.adapter is None
     assert resolve({"algorithm": "grpo", "model": {"path": "llama-2-7b"}}).recipe.model.adapter is None
 

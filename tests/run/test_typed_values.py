@@ -2,12 +2,16 @@
 
 import pytest
 
-from fairlead._compat.releases import SHIPPED_7B97F86
 from fairlead.config.automatic import chosen_values, replace_chosen
 from fairlead.run.automatic import describe_choices
 from fairlead.run.defaults import balance_labels, choose_settings, scale_for_length
 from fairlead.run.resolve import resolve
 from fairlead.types import Labelled
+
+GENERIC_RECIPES = (
+    *("pretrain", "sft", "reward", "dpo", "simpo", "cpo", "orpo", "kto", "bco", "distill"),
+    *("ppo", "reinforce", "rloo", "grpo", "online-dpo", "raft", "rejection-sampling", "rft"),
+)
 
 
 def choose(name, typed, num_rows, is_learned):
@@ -20,7 +24,7 @@ def choose(name, typed, num_rows, is_learned):
 
 
 @pytest.mark.parametrize(("num_rows", "is_learned"), [(23, True), (300, False), (300, True), (50_000, True)])
-@pytest.mark.parametrize("name", SHIPPED_7B97F86)
+@pytest.mark.parametrize("name", GENERIC_RECIPES)
 def test_a_typed_value_changes_only_itself(name, num_rows, is_learned):
     automatic = choose(name, [], num_rows, is_learned)
     for setting in describe_choices(automatic)[0].removeprefix("automatic settings: ").split():

@@ -151,7 +151,7 @@ def test_auto_chooses_a_micro_batch_size_that_fits_the_memory_plan(
         assert plan.peak_bytes <= 0.85 * free
         double = plan_run(with_budget(recipe, 2 * plan.micro_batch_tokens), algorithm, build_models)
         assert not plan.tiles  # They cost time, so they are no way to a larger micro-batch.
-        assert double.worst > 0.8 * free or double.tiles or plan.micro_batch_tokens == 65536
+        assert double.peak_bytes > 0.8 * free or double.tiles or plan.micro_batch_tokens == 65536
     run_settings = build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH, "train.micro_batch_tokens": "auto"})
     path = fairlead.train({"algorithm": "sft"}, run_settings, data=ROWS["sft"]).path
     assert json.loads((path / "manifest.json").read_text())["micro_batch_tokens"] >= 48

@@ -19,13 +19,14 @@ from fairlead.errors import CheckpointError, Interrupted
 from fairlead.training import checkpoint
 from fairlead.training import sharded_tensors as stored
 from fairlead.training.checkpoint import (
-    Checkpointer,
     RunState,
     find_latest_checkpoint,
     load_weights,
     serialize_manifest,
     verify,
 )
+from fairlead.training.checkpointer import Checkpointer
+from fairlead.training.early_stopping import BestStep
 from fairlead.training.optim import Optimizer
 from fairlead.types import Progress
 
@@ -356,11 +357,21 @@ def list_saved_steps(folder: Path) -> list[int]:
     return sorted(int(path.name.removeprefix("step-")) for path in folder.iterdir())
 
 
-def run_steps(
-    checkpointer: Checkpointer, num_steps: int, metrics: Callable[[int], dict[str, float]] = lambda _: {}
-) -> None:
+def run_steps(checkpointer: Checkpointer, num_steps: int) -> None:
     for step in range(1, num_steps + 1):
-        checkpointer.after_step(Progress(step, num_steps, metrics(step), 0, 0.0))
+        checkpointer.after_step(Progress(step, num_steps, {}, 0, 0.0))
+
+
+def keep_best(
+    folder: Path, best: BestStep, metrics: Mapping[int, dict[str, float]], every: str | int = "never"
+) -> None:
+    """Log the metrics of each step, while a checkpointer keeps the best step and the last one."""
+    state = RunState(create_state().parameters, create_state().optimizer, {"best": best})
+    checkpointer = Checkpointer(folder, state, every=every, keep=1, list_pinned=lambda: {best.step} - {None})
+    for step, values in metrics.items():
+        progress = Progress(step, max(metrics), values, 0, 0.0)
+        best.after_step(progress)
+        checkpointer.after_step(progress)
 
 
 @pytest.mark.parametrize(
@@ -370,7 +381,7 @@ def run_steps(
 def test_checkpoints_are_saved_every_n_steps_and_at_the_end(
     tmp_path: Path, every: str | int, wanted: list[int]
 ) -> None:
-    run_steps(Checkpointer(tmp_path, create_state(), every=every, keep=99, best=None), 7)
+    run_steps(Checkpointer(tmp_path, create_state(), every=every, keep=99), 7)
     assert list_saved_steps(tmp_path) == wanted
     assert all(verify(path) is None for path in tmp_path.iterdir())
 
@@ -381,7 +392,7 @@ def test_checkpoints_are_saved_when_the_time_interval_has_elapsed(
     """Each step takes 4 seconds and the interval is 10 seconds, so a checkpoint is saved every 12 seconds."""
     now = 1000.0
     monkeypatch.setattr("time.monotonic", lambda: now)
-    checkpointer = Checkpointer(tmp_path, create_state(), every="10s", keep=99, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every="10s", keep=99)
     for step in range(1, 9):
         now += 4
         checkpointer.after_step(Progress(step, 100, {}, 0, 0.0))
@@ -389,12 +400,12 @@ def test_checkpoints_are_saved_when_the_time_interval_has_elapsed(
 
 
 def test_only_the_newest_checkpoints_are_kept(tmp_path: Path) -> None:
-    run_steps(Checkpointer(tmp_path, create_state(), every=1, keep=2, best=None), 6)
+    run_steps(Checkpointer(tmp_path, create_state(), every=1, keep=2), 6)
     assert list_saved_steps(tmp_path) == [5, 6]
 
 
 def test_checkpoints_left_unpruned_by_a_kill_are_pruned_when_the_run_ends(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=2, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=2)
     run_steps(checkpointer, 3)
     (tmp_path / "step-000001").mkdir()
     checkpointer.close()
@@ -402,7 +413,7 @@ def test_checkpoints_left_unpruned_by_a_kill_are_pruned_when_the_run_ends(tmp_pa
 
 
 def test_pruning_sorts_numerically_beyond_a_million_steps(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=1, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=1)
     for step in (999_998, 999_999, 1_000_000, 1_000_001):
         checkpointer.after_step(Progress(step, 2_000_000, {}, 0, 0.0))
     assert list_saved_steps(tmp_path) == [1_000_001]
@@ -422,50 +433,36 @@ def test_pruning_sorts_numerically_beyond_a_million_steps(tmp_path: Path) -> Non
 def test_the_best_checkpoint_is_saved_immediately_and_is_not_pruned(
     tmp_path: Path, best: str, values: list[float], step: int
 ) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=1, best=best)
-    run_steps(checkpointer, 5, lambda at: {best.removeprefix("-"): values[at - 1]})
-    assert checkpointer.best_step == step
-    assert checkpointer.best_value == values[step - 1]
+    tracker = BestStep(best)
+    keep_best(tmp_path, tracker, {at: {best.removeprefix("-"): value} for at, value in enumerate(values, 1)})
+    assert (tracker.step, tracker.value) == (step, values[step - 1])
     assert list_saved_steps(tmp_path) == [step, 5]
 
 
 def test_a_model_that_was_best_before_the_first_step_is_kept(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every=1, keep=1, best="eval/loss")
-    checkpointer.after_step(Progress(0, 4, {"eval/loss": 1.0}, 0, 0.0))
-    run_steps(checkpointer, 4, lambda _: {"eval/loss": 2.0})
-    assert checkpointer.best_step == 0
+    keep_best(tmp_path, BestStep("eval/loss"), {at: {"eval/loss": 2.0 if at else 1.0} for at in range(5)}, every=1)
     assert list_saved_steps(tmp_path) == [0, 4]
-    assert verify(checkpointer.path(0)) is None
+    assert verify(tmp_path / "step-000000") is None
 
 
 def test_steps_without_the_metric_do_not_change_the_best_checkpoint(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=1, best="eval/loss")
-    run_steps(checkpointer, 5, lambda at: {"eval/loss": 1.0} if at == 2 else {"loss": 0.0})
-    assert (checkpointer.best_step, list_saved_steps(tmp_path)) == (2, [2, 5])
+    metrics = {at: {"eval/loss": 1.0} if at == 2 else {"loss": 0.0} for at in range(1, 6)}
+    keep_best(tmp_path, BestStep("eval/loss"), metrics)
+    assert list_saved_steps(tmp_path) == [2, 5]
 
 
 def test_the_best_step_and_value_survive_a_restart(tmp_path: Path) -> None:
-    first = Checkpointer(tmp_path, create_state(), every="never", keep=1, best="eval/loss")
-    first.after_step(Progress(1, 9, {"eval/loss": 1.0}, 0, 0.0))
-    second = Checkpointer(tmp_path, create_state(), every="never", keep=1, best="eval/loss")
-    second.load_state_dict(json.loads(json.dumps(first.state_dict())))
-    second.after_step(Progress(2, 9, {"eval/loss": 2.0}, 0, 0.0))
-    assert (second.best_step, second.best_value, list_saved_steps(tmp_path)) == (1, 1.0, [1])
-
-
-def test_the_best_checkpoint_records_itself_as_the_best(tmp_path: Path) -> None:
     """The state is saved after the comparison, so a run that resumes from the best checkpoint knows its value."""
-    parts: dict[str, Any] = {}
-    state = RunState(create_state().parameters, create_state().optimizer, parts)
-    parts["checkpointer"] = checkpointer = Checkpointer(tmp_path, state, every="never", keep=1, best="eval/loss")
-    checkpointer.after_step(Progress(3, 9, {"eval/loss": 0.5}, 0, 0.0))
-    stored = json.loads((checkpointer.path(3) / "state.json").read_text())
-    assert stored["checkpointer"] == {"best_step": 3, "best_value": 0.5}
+    keep_best(tmp_path, BestStep("eval/loss"), {1: {"eval/loss": 1.0}})
+    resumed = BestStep("eval/loss")
+    resumed.load_state_dict(json.loads((tmp_path / "step-000001" / "state.json").read_text())["best"])
+    keep_best(tmp_path, resumed, {2: {"eval/loss": 2.0}, 3: {"eval/loss": 2.0}})
+    assert (resumed.step, resumed.value, list_saved_steps(tmp_path)) == (1, 1.0, [1, 3])
 
 
 @pytest.mark.parametrize(("reason", "code"), [("SIGINT", 130), ("SIGTERM", 143)])
 def test_a_request_to_stop_saves_and_interrupts(tmp_path: Path, reason: str, code: int) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2)
     checkpointer.after_step(Progress(1, 9, {}, 0, 0.0))
     checkpointer.stop_reason = reason
     with pytest.raises(
@@ -478,7 +475,7 @@ def test_a_request_to_stop_saves_and_interrupts(tmp_path: Path, reason: str, cod
 
 
 def test_a_request_to_stop_at_the_last_step_lets_the_run_finish(tmp_path: Path) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2)
     checkpointer.stop_reason = "SIGINT"
     checkpointer.after_step(Progress(9, 9, {}, 0, 0.0))
     assert list_saved_steps(tmp_path) == [9]
@@ -487,7 +484,7 @@ def test_a_request_to_stop_at_the_last_step_lets_the_run_finish(tmp_path: Path) 
 def test_a_stop_request_on_a_full_disk_raises_instead_of_reporting_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2, best=None)
+    checkpointer = Checkpointer(tmp_path, create_state(), every="never", keep=2)
     checkpointer.stop_reason = "SIGINT"
     monkeypatch.setattr(stored, "save_file", raise_disk_full)
     with pytest.raises(CheckpointError, match="could not be written"):

@@ -37,5 +37,3 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
 
 
 ALGORITHM = pair_algorithm("cpo", Settings, passes)
-source = ALGORITHM.source
-evaluation = ALGORITHM.evaluation

@@ -78,5 +78,3 @@ def _open_source(stage: RunContext[Settings]) -> RolloutSource:
 ALGORITHM = replace(
     group_algorithm("grpo", Settings, estimate, second_metric="objective/scores_std"), source=_open_source
 )
-source = ALGORITHM.source
-evaluation = ALGORITHM.evaluation

@@ -48,5 +48,3 @@ def passes(settings: Settings) -> tuple[Pass, ...]:
 ALGORITHM = pair_algorithm(
     "orpo", Settings, passes, per_token=True, console_metrics=("loss", "rewards/accuracies", "log_odds_ratio")
 )
-source = ALGORITHM.source
-evaluation = ALGORITHM.evaluation

@@ -20,5 +20,3 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
 
 
 ALGORITHM = group_algorithm("reinforce", Settings, estimate)
-source = ALGORITHM.source
-evaluation = ALGORITHM.evaluation

@@ -23,5 +23,3 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
 
 
 ALGORITHM = group_algorithm("rloo", Settings, estimate)
-source = ALGORITHM.source
-evaluation = ALGORITHM.evaluation

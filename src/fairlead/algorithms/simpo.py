@@ -43,5 +43,3 @@ def safeguard(settings: Settings) -> Term | None:
 
 
 ALGORITHM = replace(pair_algorithm("simpo", Settings, passes, per_token=True), safeguard=safeguard)
-source = ALGORITHM.source
-evaluation = ALGORITHM.evaluation

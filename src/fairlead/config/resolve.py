@@ -12,12 +12,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from importlib import resources
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, TypedDict, cast
 
 import yaml
 from pydantic import BaseModel, ValidationError
 
-from fairlead._compat.settings import rename_section
 from fairlead.config import Recipe
 from fairlead.config.automatic import AUTO, chosen_values, extract_automatic, is_pending
 from fairlead.config.files import find_file, parse_override, read_mapping, suggest
@@ -27,6 +26,15 @@ from fairlead.errors import ConfigError
 
 RECIPES = Path(str(resources.files("fairlead"))) / "recipes"
 """The folder of the built-in recipes."""
+
+
+class Choices(TypedDict):
+    """What the user has chosen, as a run stores it. All other settings are defaults."""
+
+    recipe: str | None
+    """The name of the built-in recipe, if it was one."""
+    settings: list[str]
+    """The dotted keys of the command line and of the user's own recipe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +47,7 @@ class ResolvedRecipe:
     origins: Mapping[str, str]
     """Maps each dotted key to `default`, `FILE:LINE` or `command line`."""
     warnings: tuple[str, ...]
-    replaced_sections: frozenset[str] = frozenset()
-    """Sections that an override replaced as a whole, so that none of the recipe file's values remain in them."""
+    choices: Choices = field(default_factory=lambda: Choices(recipe=None, settings=[]))
     inherited: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The settings that were taken from the starting checkpoint, each with the value that it replaced."""
     overridden: frozenset[str] = frozenset()
@@ -93,16 +100,6 @@ def load_recipe(
     if not isinstance(algorithm, str):
         raise ConfigError(f"{source_name}: the recipe has no `algorithm`", hint="add a line such as `algorithm: sft`")
     section, settings_class = settings_of(algorithm)
-    renamer = _Renamer(section, settings_class)
-    raw = renamer.rename_settings(raw, source_name)
-    lines = {renamer.rename_key(key): line for key, line in lines.items()}
-    original_pairs = pairs
-    pairs = [renamer.rename_override(key, value) for key, value in pairs]
-    notes = [
-        f"{old} has been renamed to {new}"
-        for (old, _), (new, _) in zip(original_pairs, pairs, strict=True)
-        if old != new
-    ]
     merged = _copy(raw)
     for key, value in pairs:
         set_value(merged, key, _copy(value))
@@ -146,50 +143,30 @@ def load_recipe(
     recipe = recipe.model_copy(update={"settings": settings, "auto": automatic})
     resolved = ResolvedRecipe(recipe, section, {}, ())
     origins = {key: find_origin(key) for key, _ in _flatten(resolved.as_dict())}
-    replaced = frozenset(key for key, _ in pairs if "." not in key)
-    warnings = (*notes, *_warn_about_unused(recipe, origins))
+    is_builtin = not _is_chosen(source_name)
+    choices = Choices(
+        recipe=Path(source_name).relative_to(RECIPES).with_suffix("").as_posix() if is_builtin else None,
+        settings=_expand_shorthands(overridden if is_builtin else overridden | from_file, recipe, section),
+    )
+    warnings = tuple(_warn_about_unused(recipe, origins))
     return ResolvedRecipe(
-        recipe, section, origins, warnings, replaced, overridden=frozenset(overridden), overrides=dict(pairs)
+        recipe, section, origins, warnings, choices, overridden=frozenset(overridden), overrides=dict(pairs)
     )
 
 
-class _Renamer:
-    """Translates the former names of settings to the current ones, according to the fields of each section."""
+def _expand_shorthands(keys: Iterable[str], recipe: Recipe, section: str) -> list[str]:
+    """Replace a key such as that of `model.quantize=4bit` with those that it sets, which leaves out the defaults."""
+    values = recipe.model_dump(exclude_unset=True) | {section: recipe.settings.model_dump(exclude_unset=True)}
+    explicit = flatten(values)
+    expanded: set[str] = set()
+    for key in keys:
+        expanded.update([name for name in explicit if is_within(name, key)] or [key])
+    return sorted(key for key in expanded if not is_within(key, "auto"))
 
-    def __init__(self, section: str, settings_class: type[BaseModel]) -> None:
-        self._sections = {name: _find_section(Recipe, name) for name in Recipe.model_fields} | {section: settings_class}
 
-    def rename_settings(self, settings: Mapping[str, Any], location: str) -> dict[str, Any]:
-        """Rename nested settings. Raises ConfigError if a setting is given under both of its names."""
-
-        def visit(value: Any, model: type[BaseModel] | None) -> Any:
-            if model is None or not isinstance(value, Mapping):
-                return _copy(value)
-            children = rename_section(cast(Mapping[str, Any], value), model.model_fields)
-            return {name: visit(child, _find_section(model, name)) for name, child in children.items()}
-
-        try:
-            return {name: visit(value, self._sections.get(name)) for name, value in settings.items()}
-        except ValueError as error:
-            raise ConfigError(f"{location}: {error}", hint="remove the old name") from error
-
-    def rename_override(self, key: str, value: Any) -> tuple[str, Any]:
-        """Return a dotted key and its value under their current names."""
-        settings: dict[str, Any] = {}
-        set_value(settings, key, value)
-        new_value: Any = self.rename_settings(settings, key)
-        for part in (new_key := self.rename_key(key)).split("."):
-            new_value = new_value[part]
-        return new_key, new_value
-
-    def rename_key(self, key: str) -> str:
-        first, *rest = key.split(".")
-        model = self._sections.get(first)
-        parts = [first]
-        for part in rest:
-            parts += rename_section({part: None}, model.model_fields) if model is not None else [part]
-            model = None if model is None else _find_section(model, parts[-1])
-        return ".".join(parts)
+def is_within(key: str, section: str) -> bool:
+    """Return whether a dotted key is ``section`` itself or a part of it."""
+    return key == section or key.startswith(f"{section}.")
 
 
 def format_location(key: str, place: str, lines: Mapping[str, int]) -> str:

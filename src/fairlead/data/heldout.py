@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.data.lazy import select
+from fairlead.data.sources import Counts
 from fairlead.data.splits import keyed_hash
 from fairlead.errors import DataError
 from fairlead.types import Labelled, Preference, Record, Text
@@ -30,9 +31,7 @@ def split_records(
     if fraction and not is_heldout.any() and len(keys := {prompt_key(record) for record in openers}) > 1:
         last = max(keys, key=lambda key: keyed_hash(seed, "held-out", key))
         is_heldout = np.array([prompt_key(record) == last for record in openers])
-    training = select(records, np.flatnonzero(~is_heldout).astype(np.int32))
-    positions = map(int, np.flatnonzero(is_heldout))
-    heldout = select(records, array("i", (i for i in positions if i == 0 or records[i] is not records[i - 1])))
+    training, heldout = _separate(records, is_heldout)
     if not training or (fraction and not heldout):
         raise DataError(
             f"data.eval_fraction={fraction} of {len(records)} records leaves {len(training)} to train on and "
@@ -40,6 +39,38 @@ def split_records(
             hint="set data.eval_fraction=0 to train on all records, or pass separate held-out data with data.eval_path",
         )
     return training, heldout
+
+
+def restore_split(records: Sequence[Any], hashes: Collection[str]) -> tuple[Sequence[Any], Sequence[Any]]:
+    """Return the training records, and the held-out records whose prompts have the ``hashes`` of `hash_prompt`.
+
+    Unlike `split_records`, this can never hold out a prompt that was trained on, however the data are read by now.
+    """
+    stored = set(hashes)
+    is_heldout = np.fromiter((hash_prompt(prompt_key(record)) in stored for record in records), np.bool_)
+    return _separate(records, is_heldout)
+
+
+def _separate(records: Sequence[Any], is_heldout: NDArray[np.bool_]) -> tuple[Sequence[Any], Sequence[Any]]:
+    training = select(records, np.flatnonzero(~is_heldout).astype(np.int32))
+    positions = map(int, np.flatnonzero(is_heldout))
+    heldout = select(records, array("i", (i for i in positions if i == 0 or records[i] is not records[i - 1])))
+    return training, heldout
+
+
+def hash_prompt(key: str) -> str:
+    """Return the hash under which a manifest lists a held-out prompt."""
+    return f"{keyed_hash(0, 'prompt', key):016x}"
+
+
+def note_split(counts: Counts, heldout_keys: Iterable[str], stored_hashes: Collection[str] | None) -> None:
+    """Record the held-out prompts in ``counts``, with a warning if some of those at the run's start were not found."""
+    counts.heldout_hashes = sorted(set(map(hash_prompt, heldout_keys)))
+    if stored_hashes and (num_missing := len(stored_hashes) - len(counts.heldout_hashes)):
+        counts.warnings.append(
+            f"warning: {num_missing} of the {len(stored_hashes)} prompts that the run held out are no longer in the "
+            "data as they are read now, so its evaluations cannot be compared"
+        )
 
 
 def _draw_uniforms(prompts: Iterable[str], seed: int) -> NDArray[np.float64]:

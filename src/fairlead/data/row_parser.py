@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from fairlead._compat.reading import is_read_as_released
 from fairlead.data.convert import CONVERSIONS, PLURALS, convert, get_source_types, get_target_types
 from fairlead.data.formats import (
     FORMATS,
@@ -82,7 +81,7 @@ def normalise_row(
 ) -> NormalisedRow:
     """Apply `data.ignore_columns`, `data.columns` and `data.labels`, and normalise the row's fields."""
     named = row if audit is None else audit.remove_ignored(row)
-    if columns and not (is_read_as_released() and set(columns.values()) <= named.data.keys()):
+    if columns:
         flattened = flatten_annotations(named, columns, notes)  # The columns may name the fields inside an export.
         if isinstance(flattened, Dropped):
             return NormalisedRow(row, named.data.keys(), flattened)
@@ -160,7 +159,7 @@ def _build_records(
 
 def _read_markup(record: Record, place: str, notes: Notes, *, ignores_images: bool) -> Record | Dropped:
     """Resolve the references to images in a record's prompt, and check its images and special tokens."""
-    if _has_reference(record) and not isinstance(record, Text) and not is_read_as_released():
+    if _has_reference(record) and not isinstance(record, Text):
         record = replace(record, prompt=resolve_references(record.prompt, place, ignores_images=ignores_images))
         if _has_reference(record):
             notes[REFERENCE_NOTE] += 1

@@ -73,7 +73,6 @@ def run_rlhf(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     """Run SFT and then `align` in ``out``, and return the summary. The data are written next to ``out``."""
     from fairlead.apps.align.run import plan_alignment, run_plan
     from fairlead.apps.align.show import format_plan
-    from fairlead.apps.pipeline import run_pipeline
     from fairlead.config.files import find_file, read_mapping
     from fairlead.demo.tones import write_data
     from fairlead.results.diagnostics.wording import format_verdict
@@ -86,10 +85,6 @@ def run_rlhf(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     )
     data = out.with_name(f"{out.name}-data")
     write_data(QUESTIONS, data)
-    stored = out / "pipeline.yaml"
-    if stored.is_file() and "about" not in read_mapping(stored)[0]:  # An earlier version began it, as `demo-rlhf`.
-        values = {"name": out.name, "directory": str(out.parent), "seed": seed, "model": model, "data": str(data)}
-        return run_pipeline(stored, values)
 
     start = _teach_mixed_tones(out, data, model, seed)
     paths = {"data.path": str(data / "pairs.jsonl"), "data.eval_path": str(data / "validation_pairs.jsonl")}

@@ -32,6 +32,7 @@ from fairlead.results.diagnostics.statistics import (
     estimate_proportion,
 )
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.upgrade import upgrade_plan
 from fairlead.rollout.rewards import open_model
 from fairlead.run.data import PythonInputs, prepare_data
 from fairlead.run.identity import find_changes
@@ -225,12 +226,12 @@ def _check_settings(recipe: Recipe, folds: int, learning_curve: Sequence[float])
 def _save_or_check_plan(out: Path, resolved: ResolvedRecipe, data: Mapping[str, Any]) -> ResolvedRecipe:
     """Record the setup in ``out``, or raise RunError if it has a different recipe, data or number of folds.
 
-    Returns the recipe of the first fold, which may have the defaults of an earlier version.
+    Returns the recipe of the first fold, which keeps its values if a default has changed since.
     """
     path = out / "plan.json"
     if path.is_file():
-        saved = json.loads(path.read_text("utf-8"))
-        changed = [change.key for change in find_changes(saved.get("recipe", {}), resolved)]
+        saved = upgrade_plan(json.loads(path.read_text("utf-8")))
+        changed = [change.key for change in find_changes(saved["recipe"], resolved, saved)]
         changed += [name for name in data if saved.get(name) != data[name]]
         if changed:
             raise RunError(
@@ -238,7 +239,7 @@ def _save_or_check_plan(out: Path, resolved: ResolvedRecipe, data: Mapping[str, 
                 hint=f"choose a different folder, or remove {out}",
             )
         return resolve(saved["recipe"])
-    RunDirectory(out).write_json(path.name, {"recipe": resolved.as_dict(), **data})
+    RunDirectory(out).write_json(path.name, {"recipe": resolved.as_dict(), "chosen": resolved.choices, **data})
     return resolved
 
 

@@ -21,6 +21,7 @@ from fairlead.run.build import PythonInputs
 from fairlead.run.data import follow_manifest, load_splits
 from fairlead.run.manifest import get_revisions
 from fairlead.types import Demonstration, Preference, Prompt, Record, Text
+from fairlead.utils import messages
 
 READ_FACTOR = 16
 """This many times the requested number of prompts are read, because some may be too long."""
@@ -88,7 +89,7 @@ def load_held_out(runs: Sequence[EvaluatedRun]) -> HeldOut:
     """Return the held-out records of the first run that has any. Raises ConfigError if none has."""
     for run in runs:
         data = run.recipe.data
-        manifest = run.directory.read_json("manifest.json") if run.is_run else {}
+        manifest = run.directory.read_manifest() if run.is_run else {}
         players = [
             name
             for name in ("environment_factory", "agent")
@@ -107,6 +108,11 @@ def load_held_out(runs: Sequence[EvaluatedRun]) -> HeldOut:
             )
             kind = find(recipe.algorithm).record(recipe.settings)
             if records := list(load_splits(recipe, kind, follow_manifest(inputs, manifest))[2]):
+                if "split" in manifest.get("upgrade", {}).get("unchecked", ()):
+                    messages.warn(
+                        f"warning: {run.name} did not store which prompts it held out. If its rows have images or come "
+                        "from an annotation tool, it may have been trained on some of these."
+                    )
                 return HeldOut(run.name, records, bool(players))
     names = ", ".join(run.name for run in runs)
     raise ConfigError(

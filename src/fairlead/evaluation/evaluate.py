@@ -77,8 +77,7 @@ def evaluate(
     scores: Mapping[str, ScoreSource] = {},
     reward: ScoreSource | None = None,
     reference: Location | None = None,
-    num_samples: int | None = None,
-    draws: int = 1,
+    num_samples: int = 1,
     num_prompts: int = NUM_PROMPTS,
     max_new_tokens: int = MAX_NEW_TOKENS,
     temperature: float = TEMPERATURE,
@@ -116,7 +115,7 @@ def evaluate(
     Args:
         runs: one or more runs, `RunResult` objects, model folders, files or Hub IDs.
         prompts: each policy responds ``num_samples`` times, in its own template, to the first ``num_prompts`` prompts
-            that fit every policy. ``draws`` is an alias of ``num_samples``.
+            that fit every policy.
         pairs: preference pairs. They measure reward models, the judge, and policies against the reference.
         demonstrations: the data for perplexity. The default is the responses in ``prompts``. Without ``pairs``, a
             reward model is probed on them.
@@ -146,7 +145,6 @@ def evaluate(
     scores = ({} if reward is None else {"score": reward}) | dict(scores)
     toolbox = _create_toolbox(tools, environment_factory, tool_timeout, agent)
     scores |= {each.name: each for each in list_own_rewards(toolbox, has_others=bool(scores))}
-    num_samples = draws if num_samples is None else num_samples
     _check_reward_names(scores, win_score=win_score, best_by=best_by)
     for name in lower_is_better:
         _check_reward_names(scores, lower_is_better=name)

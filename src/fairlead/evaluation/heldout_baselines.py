@@ -37,7 +37,7 @@ def compare_with_baselines(run: str | Path, *, out: str | Path, seed: int = 0) -
     recipe = opened.recipe
     if not opened.is_run or opened.role != "reward" or find(recipe.algorithm).record(recipe.settings) is not Preference:
         raise ConfigError(f"{run} is not a reward run that was trained on pairs", hint="pass a `train: reward` stage")
-    inputs = follow_manifest(PythonInputs(), opened.directory.read_json("manifest.json"))
+    inputs = follow_manifest(PythonInputs(), opened.directory.read_manifest())
     train, heldout, _ = load_data(recipe, Preference, inputs)
     if not heldout:
         raise ConfigError(f"{run} has no held-out pairs", hint="set data.eval_fraction or data.eval_path in that stage")

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
-from fairlead._compat.reading import is_read_as_released
 from fairlead.errors import DataError, describe_error
 from fairlead.utils.extras import require_extra
 
@@ -96,7 +95,7 @@ def convert_to_rgb(image: Image) -> Image:
     if image.mode.startswith("I;16"):  # Pillow would clip the values at 255.
         image = image.convert("I")
         # Scanners store 12 bits in such files, which would be almost black on the full scale.
-        is_12_bit = cast(float, image.getextrema()[1]) < 2**12 and not is_read_as_released()
+        is_12_bit = cast(float, image.getextrema()[1]) < 2**12
         step = (2 ** (12 if is_12_bit else 16) - 1) / 255
         image = image.point(lambda value: value / step + 0.5)
     if image.has_transparency_data:

@@ -184,7 +184,7 @@ stages:
     best_of: 4
     best_by: score
     num_prompts: 256
-    draws: 1
+    num_samples: 1
     generation_batch_size: 256
     max_new_tokens: 96
   report: {report: [pretrain, sft, reward, dpo, kto, ppo, raft, ppo_no_kl], before: sft}

@@ -138,6 +138,6 @@ stages:
     pairs: "${prepared}"
     scores: {score: "${reward}", second: "${second}"}
     num_prompts: 160
-    draws: 1
+    num_samples: 1
     max_new_tokens: 48
   report: {report: [pretrain, sft, reward, second, raft, exploit, guarded], before: sft}

@@ -114,6 +114,6 @@ stages:
     demonstrations: "${prepared}"
     scores: {score: "${reward}"}
     num_prompts: 128
-    draws: 2
+    num_samples: 2
     max_new_tokens: 64
   report: {report: [pretrain, sft, reward, dpo, ppo], before: sft}

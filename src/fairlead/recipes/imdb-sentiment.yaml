@@ -111,6 +111,6 @@ stages:
     prompts: "${reviews}"
     scores: {positive: {path: "${classifier}", use: probability}, second: {path: "${second}", use: probability}}
     num_prompts: 128
-    draws: 2
+    num_samples: 2
     max_new_tokens: 40
   report: {report: [pretrain, classifier, second, ppo, raft], before: pretrain}

@@ -50,5 +50,5 @@ stages:
     prompts: "${prepared}/prompts.jsonl"
     scores: {optimality: "${optimality}"}
     num_prompts: 20
-    draws: 20
+    num_samples: 20
     max_new_tokens: 9

@@ -124,5 +124,5 @@ stages:
     prompts: "${prepared}/prompts.jsonl"
     scores: {optimality: "${optimality}"}
     num_prompts: 20
-    draws: 50
+    num_samples: 50
     max_new_tokens: 9

@@ -98,6 +98,6 @@ stages:
     pairs: "${prepared}"
     scores: {score: "${reward}"}
     num_prompts: 128
-    draws: 2
+    num_samples: 2
     max_new_tokens: 48
   report: {report: [llama, sft, reward, ppo, dpo], before: sft}

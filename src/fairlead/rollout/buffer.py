@@ -10,8 +10,8 @@ from itertools import chain
 import torch
 from torch import Tensor
 
-from fairlead._compat.intervention_names import rename_adjustments
 from fairlead.data.rendering.render import Tree
+from fairlead.results.tracking.upgrade import upgrade_adjustments
 from fairlead.rollout.token_data import TokenData
 from fairlead.types import Inserts, Rollout, Support, has_branches
 
@@ -127,7 +127,7 @@ class Experience:
             with_prefix("part/"),
             Support(**support) if (support := with_prefix("support/")) else None,
             {name: float(value) for name, value in with_prefix("measured/").items()},
-            adjustments=rename_adjustments(with_prefix("adjustment/")),
+            adjustments=upgrade_adjustments(with_prefix("adjustment/")),
         )
 
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fairlead.config.files import parse_override, read_mapping
+from fairlead.config.files import parse_override
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.images.processor import unwrap_processor
@@ -91,7 +90,7 @@ def read_arguments(
         if "reward" not in type(resolved.recipe.settings).model_fields:
             warning = f"reward= has no effect: {resolved.section} does not use a reward"
             resolved = replace(resolved, warnings=(*resolved.warnings, warning))
-        elif not _has_stored_reward(folder, resolved.section):
+        else:
             resolved = resolve(recipe, overrides | {f"{resolved.section}.reward": None})
     if "model" in objects:
         resolved = inherit_settings(resolved, copy_config(objects["model"]).to_dict())
@@ -103,13 +102,6 @@ def read_arguments(
                 hint="remove that setting, or pass model.merge_and_unload()",
             )
     return resolved, PythonInputs(**objects, callbacks=callbacks)
-
-
-def _has_stored_reward(folder: Path, section: str) -> bool:
-    """Earlier releases stored the recipe's own reward next to a Python one, and such a run must still resume."""
-    with suppress(ConfigError):
-        return read_mapping(folder / "recipe.yaml")[0].get(section, {}).get("reward") is not None
-    return False
 
 
 def read_settings(settings: Mapping[str, Any] | Sequence[str]) -> dict[str, Any]:

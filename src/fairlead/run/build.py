@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from fairlead._compat.context import offer_memory_test
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
@@ -29,16 +28,16 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.lora.targets import exclude_expert_names
 from fairlead.models.precision import describe_precision_risks
 from fairlead.models.roles import Models
+from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.results.tracking.progress import redirect_transformers_bars
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run import images, sharding
 from fairlead.run.automatic import count_rows, describe_choices
-from fairlead.run.data import PythonInputs, began_before, follow_manifest, has_agent, load_splits
+from fairlead.run.data import PythonInputs, follow_manifest, has_agent, load_splits
 from fairlead.run.data_length import list_length_limits, read_context_length
 from fairlead.run.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.run.handover import borrow_model, freeze_as_given
-from fairlead.run.manifest import read_manifest
 from fairlead.run.memory.meta import copy_config, model_config
 from fairlead.run.memory.plan import Plan
 from fairlead.run.memory.show import forecast
@@ -57,6 +56,7 @@ from fairlead.run.restart import adopt_remedies
 from fairlead.run.roles import build_models
 from fairlead.run.starting_model import check_attention, choose_device, handle_untrained_end, load_start
 from fairlead.run.tokenizer import iter_tokenizer_texts, load_run_tokenizer
+from fairlead.run.weight_layout import WeightLayout
 from fairlead.training.budget import TokenBudget
 from fairlead.training.launch import count_shards
 from fairlead.types import Algorithm, Prompt, Ranks, ShowProgress, Text, no_progress
@@ -86,9 +86,8 @@ class RunSetup:
     """See `MemoryPlanner`."""
 
     @property
-    def predates_checks(self) -> bool:
-        """Whether the run began before end tokens were checked. `LOADER_VERSION` describes the versions."""
-        return began_before(self.manifest, 2)
+    def layout(self) -> WeightLayout:
+        return WeightLayout(**self.manifest.get("layout", {}))
 
     def get_trained_role(self, recipe: Recipe) -> str:
         return "policy" if "policy" in self.algorithm.roles(recipe.settings) else "reward"
@@ -125,6 +124,8 @@ class LoadedRun:
     """Messages for the user about the data, the models and the automatic settings."""
     memory: MemoryPlanner | None
     """It is None if memory could not be estimated."""
+    heldout_hashes: Sequence[str]
+    """The prompts that were split off the training data."""
 
 
 def assemble(
@@ -137,7 +138,7 @@ def assemble(
     progress: ShowProgress = no_progress,
 ) -> tuple[RunContext, tuple[str, ...]]:
     """Return the context and the notes of `load_run`, for a run that keeps the length limits of its recipe."""
-    setup = RunSetup(algorithm, given, folder, read_manifest(folder), ranks or Ranks(), say, progress)
+    setup = RunSetup(algorithm, given, folder, RunDirectory(folder).read_manifest(), ranks or Ranks(), say, progress)
     loaded = load_run(recipe, setup)
     return loaded.stage, loaded.notes
 
@@ -158,7 +159,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     with fit.planner.explain_failure(fit.recipe, fit.renderer):
         with setup.ranks.allow_delays():  # One rank may download or convert the weights while the others wait.
             models, renderer, model_notes = _load_models(fit.recipe, setup, paths, device, fit.renderer, data.template)
-        sharding.distribute(fit.recipe, models, setup.ranks, is_released=began_before(setup.manifest, 4))
+        sharding.distribute(fit.recipe, models, setup.ranks, joins_layers=not setup.layout.separates_shared_layers)
         if data.image_digests:
             with models.gathered_weights():
                 images.enable_images(models, renderer, data.image_digests[0])
@@ -177,8 +178,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         toolbox=toolbox,
         is_trl_script=inputs.is_trl_script,
         given_splits=inputs.splits,
-        closes_responses=is_causal_reward_model and not setup.predates_checks and not inputs.splits,
-        has_former_monitoring=began_before(setup.manifest, 5),
+        closes_responses=is_causal_reward_model and not inputs.splits,
         counts={split: _serialize_counts(counts) for split, counts in data.counts.items()},
         phases=setup.phases,
         progress=setup.progress,
@@ -187,12 +187,10 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
     _restore_batch_sizes(stage, setup.manifest)
     adopt_remedies(stage)
     memory = fit.planner if all(setup.ranks.gather(fit.plan is not None)) else None
-    if memory is not None:
-        offer_memory_test(stage, memory.fits)  # Only custom algorithms of earlier releases read it.
     sampling_notes = sharding.choose_sampling(fit.recipe, models, setup.ranks, fit.plan, setup.manifest)
 
     notes = (*_describe_data(data, fit.recipe, setup), *model_notes, *models.notes, *sampling_notes)
-    return LoadedRun(stage, (*notes, *describe_choices(fit.recipe)), memory)
+    return LoadedRun(stage, (*notes, *describe_choices(fit.recipe)), memory, data.counts["train"].heldout_hashes)
 
 
 def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
@@ -223,8 +221,8 @@ def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
         if chooses_length:
             recipe = images.make_room(recipe, tokenizer, _read_config(recipe, inputs), chain(records, heldout))
 
-    # A TRL script saves its tokenizer as it is, and a run of an earlier version resumes as it began.
-    may_adopt = recipe.data.system_prompt is None and not inputs.is_trl_script and not began_before(manifest, 6)
+    # A TRL script saves its tokenizer as it is.
+    may_adopt = recipe.data.system_prompt is None and not inputs.is_trl_script
     if may_adopt and (system_prompt := find_shared_system_prompt(records)):
         set_system_prompt(tokenizer, system_prompt)
 
@@ -356,29 +354,34 @@ def _load_models(
 ) -> tuple[Models, Renderer, tuple[str, ...]]:
     """Return the models, the renderer, whose end token may have been replaced, and notes on the base model."""
     in_shards = count_shards(recipe.train.shard, setup.ranks.size) > 1
-    is_legacy = setup.predates_checks
+    layout = setup.layout
     role = setup.get_trained_role(recipe)
 
     with setup.progress("loading the model"), redirect_transformers_bars(setup.progress):
         model = setup.inputs.model
-        follows_given = model is not None and not began_before(setup.manifest, 4)
+        follows_given = model is not None and not layout.trains_whole_given_model
         # Under an adapter, the user's model stays whole in host memory, and its twin is sharded.
         is_borrowed = model is not None and (not in_shards or recipe.model.adapter is not None)
         if is_borrowed:
             trains_base = follows_given and recipe.model.adapter is None
             model = borrow_model(setup.inputs, torch.device("cpu") if in_shards else device, trains_base=trains_base)
-        base = load_start(recipe, model, renderer, role, paths, device, in_shards=in_shards, is_legacy=is_legacy)
+        text_only = layout.loads_text_model_only
+        base = load_start(recipe, model, renderer, role, paths, device, in_shards=in_shards, text_only=text_only)
     if setup.inputs.start_adapter is not None:
         base = replace(base, start=setup.inputs.start_adapter)
 
-    # An untrained end token, or an older version, changes the adapter's settings. The stored recipe stays as it is.
+    # An untrained end token, or the layout, changes the adapter's settings. The stored recipe stays as it is.
     trained_recipe = recipe
     end_notes = ()
-    if role == "policy" and setup.algorithm.record(recipe.settings) is not Text and not is_legacy:
+    if (
+        role == "policy"
+        and setup.algorithm.record(recipe.settings) is not Text
+        and not layout.keeps_untrained_end_token
+    ):
         trained_recipe, end_notes = handle_untrained_end(recipe, base, renderer)
         if end_notes:
             renderer = build_renderer(recipe, renderer.tokenizer, template)
-    if began_before(setup.manifest, 3) and (adapter := trained_recipe.model.adapter) is not None:
+    if layout.adapts_no_experts and (adapter := trained_recipe.model.adapter) is not None:
         section = trained_recipe.model.model_copy(update={"adapter": exclude_expert_names(base.model, adapter)})
         trained_recipe = trained_recipe.model_copy(update={"model": section})
 
@@ -402,8 +405,6 @@ def _load_models(
             end_notes = (*end_notes, f"frozen, as in the given model: {frozen[-1]}{others}")
         check_attention(models)
 
-    if is_legacy:
-        models.router_loss_coef = 0.0
     dtype = base.model.dtype if base.place is None else base.place.dtype
     return models, renderer, (*base.notes, *end_notes, *describe_precision_risks(recipe.model, dtype))
 

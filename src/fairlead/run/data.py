@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fairlead._compat.reading import read_as_released
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.config.schema import DataSection
@@ -18,7 +17,7 @@ from fairlead.data.cache import find_data_cache
 from fairlead.data.conversations import find_openers
 from fairlead.data.convert import PLURALS, convert_distinct, get_target_types
 from fairlead.data.filters import apply_filters
-from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
+from fairlead.data.heldout import find_heldout_fraction, note_split, prompt_key, restore_split, split_records
 from fairlead.data.mapped import MappedStore
 from fairlead.data.parsed import load_once
 from fairlead.data.record_sources import has_heldout
@@ -80,9 +79,11 @@ class PythonInputs:
     revisions: Mapping[str, str] = field(default_factory=dict[str, str])
     """For each data set that can change under its name, the revision that the run started with."""
     audits_labels: bool = True
-    """False for a run that began before labels were audited."""
-    reduces_images: bool = True
-    """False for a run that began before large images were reduced."""
+    """Whether to refuse labels whose meaning is unclear. A manifest may switch that off."""
+    divides_conversations: bool = False
+    """Whether the rows of one conversation may be in both splits. A manifest may say that they are."""
+    heldout_hashes: Collection[str] | None = None
+    """The prompts that the run has held out since its start. If this is None, they are chosen by the seed."""
     callbacks: Sequence[Any] = ()
     model_sha256: str | None = None
     """The hash of `model` before an interrupted call changed it."""
@@ -100,35 +101,25 @@ class PythonInputs:
     """Held-out sets whose metrics are logged under their names. The verdict reads only the split `eval`."""
     compute_metrics: Callable[[], Mapping[str, float]] | None = None
     """Returns further `eval/` metrics of `model` at each evaluation."""
-    reads_as_released: bool = False
-    """True for a run that began before all votes and all references to images were read."""
     is_trl_script: bool = False
-    keeps_conversations: bool = True
-    """False for a run that began before the rows of a conversation were kept in one split."""
     first_best_step: int = 0
     """Earlier steps cannot have the best checkpoint."""
     later_stages: Sequence[LaterStage] = ()
 
 
-def began_before(manifest: Mapping[str, Any], loader_version: int) -> bool:
-    """Return whether a run predates a value of `starting_model.LOADER_VERSION`. A new run has an empty manifest."""
-    return bool(manifest) and manifest.get("loader_version", 1) < loader_version
-
-
 def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:
-    """Return inputs with which the data are read as the run first read them, so that the same records are held out."""
+    """Return inputs with which the data are split as the run first split them. A new run has an empty manifest."""
     return replace(
         inputs,
-        audits_labels=not began_before(manifest, 2),
-        reduces_images=not began_before(manifest, 3),
-        reads_as_released=began_before(manifest, 4),
-        keeps_conversations=not began_before(manifest, 5),
+        audits_labels=manifest.get("audits_labels", True),
+        divides_conversations=manifest.get("divides_conversations", False),
+        heldout_hashes=manifest.get("heldout_prompts"),
     )
 
 
-def store_images_for(inputs: PythonInputs, image_size: int | None) -> AbstractContextManager[None]:
+def store_images_for(image_size: int | None) -> AbstractContextManager[None]:
     """Return a context that reduces large images, unless the run reads them at a higher `data.image_size`."""
-    return reduce_images(inputs.reduces_images and (image_size or 0) <= REDUCED_SIZE)
+    return reduce_images((image_size or 0) <= REDUCED_SIZE)
 
 
 def load_data(
@@ -194,10 +185,11 @@ def _read_splits(
     paths = [data.path] if isinstance(data.path, str) else data.path or ()
     prepared = [path for path in paths if given.data is None and has_heldout(path, record)]
     if has_environment and eval_source is None and not prepared:
-        return *split_problems(recipe, list(records)), {"train": counts}
+        return *split_problems(recipe, list(records), counts, given.heldout_hashes), {"train": counts}
 
     may_split = eval_source is None and (recipe.data.eval_fraction or is_pending(recipe, "data.eval_fraction"))
-    openers = find_openers(records) if may_split and given.keeps_conversations else records
+    is_split_by_conversation = may_split and given.heldout_hashes is None and not given.divides_conversations
+    openers = find_openers(records) if is_split_by_conversation else records
     if is_pending(recipe, "data.eval_fraction"):
         fraction = 0.0
         if eval_source is None and not prepared and not recipe.common.eval_prompts:
@@ -206,7 +198,11 @@ def _read_splits(
     if eval_source is not None:
         heldout, eval_counts = load(eval_source, record, heldout=True)
     elif recipe.data.eval_fraction:
-        records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed, openers)
+        if given.heldout_hashes is None:
+            records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed, openers)
+        else:
+            records, heldout = restore_split(records, given.heldout_hashes)
+        note_split(counts, map(prompt_key, heldout), given.heldout_hashes)
     elif prepared:
         heldout, eval_counts = load(prepared, record, heldout=True)
     if eval_counts and not has_environment:
@@ -232,7 +228,7 @@ def _read_agent_splits(
     records, counts = load(source, limit=data.limit)
     eval_source = _pin_revisions(data.eval_path, inputs) if inputs.eval_data is None else inputs.eval_data
     if eval_source is None:
-        return *split_problems(recipe, list(records)), {"train": counts}
+        return *split_problems(recipe, list(records), counts, inputs.heldout_hashes), {"train": counts}
     heldout, eval_counts = load(eval_source, heldout=True)
     return fill_pending(recipe, {"data.eval_fraction": 0.0}), records, heldout, {"train": counts, "eval": eval_counts}
 
@@ -246,15 +242,14 @@ def _load_source(
 
     def load() -> tuple[Sequence[Any], Counts]:
         with (
-            store_images_for(given, data.image_size),
+            store_images_for(data.image_size),
             use_image_settings(data.image_folder, data.skip_broken_images),
-            read_as_released(given.reads_as_released),
         ):
             return load_records(source, record, progress=progress, cache=cache, **options)
 
     if selection.get("weights"):  # A repeated record is recognised by its identity, which a file cannot keep.
         return load()
-    return load_once(source, (record, options, data.image_folder, given.reads_as_released), cache, load)
+    return load_once(source, (record, options, data.image_folder), cache, load)
 
 
 def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:

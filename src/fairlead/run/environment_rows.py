@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import cycle, islice
@@ -12,8 +12,9 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending
 from fairlead.data.formats import match_format
+from fairlead.data.heldout import hash_prompt, note_split
 from fairlead.data.rendering.drafts import to_turns
-from fairlead.data.sources import Row
+from fairlead.data.sources import Counts, Row
 from fairlead.data.splits import keyed_hash
 from fairlead.run.defaults import choose_heldout_size
 from fairlead.types import Prompt
@@ -43,10 +44,13 @@ def remove_mark(row: Prompt) -> Prompt:
     return replace(row, prompt=(*earlier, last | {"content": ""})) if last["content"] == _MARK else row
 
 
-def split_problems(recipe: Recipe, rows: list[Prompt]) -> tuple[Recipe, list[Prompt], list[Prompt]]:
+def split_problems(
+    recipe: Recipe, rows: list[Prompt], counts: Counts, stored_hashes: Collection[str] | None
+) -> tuple[Recipe, list[Prompt], list[Prompt]]:
     """Split the rows of an environment by their prompt and columns, from which `reset` makes the problem.
 
     If hardly any rows differ, `reset` must create the problems itself, and evaluation calls it with other seeds.
+    A resumed run holds out the problems with its ``stored_hashes``. ``counts`` receives the hashes.
     """
     keys = [json.dumps([row.prompt, row.columns], sort_keys=True, default=str) for row in rows]
     distinct = sorted(set(keys), key=partial(keyed_hash, recipe.seed))
@@ -58,6 +62,12 @@ def split_problems(recipe: Recipe, rows: list[Prompt]) -> tuple[Recipe, list[Pro
         count = len(rows) if round_size == "all" else max(len(rows), ENVIRONMENT_ROWS, round_size or 0)
         training = list(islice(cycle(rows), count))
         return recipe, training, list(islice(cycle(rows), FRESH_PROBLEMS if recipe.data.eval_fraction else 0))
-    heldout = set(distinct[: round(recipe.data.eval_fraction * size)])
+
+    if stored_hashes is None:
+        heldout = set(distinct[: round(recipe.data.eval_fraction * size)])
+    else:
+        stored = set(stored_hashes)
+        heldout = {key for key in distinct if hash_prompt(key) in stored}
+    note_split(counts, heldout, stored_hashes)
     training, held = ([row for row, key in zip(rows, keys, strict=True) if (key in heldout) == side] for side in (0, 1))
     return recipe, training, held

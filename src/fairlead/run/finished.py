@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline import reference
-from fairlead.config.files import read_mapping
 from fairlead.errors import RunError
 from fairlead.models.precision import use_matmul_precision
 from fairlead.results.diagnostics.outcome import Verdict
@@ -28,7 +27,7 @@ from fairlead.run.fork import enter_project, get_location
 from fairlead.run.handover import release
 from fairlead.run.in_memory import fingerprint_rows
 from fairlead.run.judging import VerdictWriter
-from fairlead.run.manifest import fingerprint_inputs, get_revisions, read_manifest, require_objects, require_same_inputs
+from fairlead.run.manifest import fingerprint_inputs, get_revisions, require_objects, require_same_inputs
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
@@ -100,7 +99,7 @@ def open_finished(
 ) -> Iterator[FinishedRun]:
     """Load and lock a run for the command ``verb``. The other arguments are the Python objects that it was given."""
     update_moved_paths(directory)
-    stored, _ = read_mapping(directory.recipe)
+    stored = directory.read_recipe()
     object_names = [name for name, value in {**sources, "reward": reward}.items() if value is not None]
     object_names += [name for name, value in episodes.items() if value]
 
@@ -128,7 +127,7 @@ def _read_final_summary(directory: RunDirectory) -> dict[str, Any]:
 @contextmanager
 def _load(directory: RunDirectory, recipe: Recipe, inputs: PythonInputs) -> Iterator[FinishedRun]:
     algorithm = find(recipe.algorithm)
-    manifest = read_manifest(directory.path)
+    manifest = directory.read_manifest()
     with (
         start(pick_device(recipe.model.device), recipe.train.timeout_seconds) as ranks,
         directory.lock() if ranks.is_main_process else nullcontext(),

@@ -11,9 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fairlead._compat.intervention_state import CALIBRATION_FILE
-from fairlead._compat.recipes import normalise_settings
-from fairlead.config.files import parse_override, read_mapping
+from fairlead.config.files import parse_override
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import CheckpointError, ConfigError, DataError, ModelError, RunError
 from fairlead.results.diagnostics import damage
@@ -22,7 +20,7 @@ from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory, tree_sha256
 from fairlead.results.tracking.moved import update_moved_paths
 from fairlead.run.data import PythonInputs
-from fairlead.run.identity import is_free
+from fairlead.run.identity import flatten_recipe, is_free
 from fairlead.run.manifest import fingerprint_inputs, format_now, require_objects
 from fairlead.run.resolve import resolve
 from fairlead.run.train import RunResult, run_stage
@@ -62,7 +60,7 @@ def resume(path: Path, settings: Sequence[str] = ()) -> RunResult:
     """
     directory = RunDirectory.open(path)
     update_moved_paths(directory)
-    recipe, _ = read_mapping(directory.recipe)
+    recipe = directory.read_recipe()
     overrides = dict(map(parse_override, settings))
     step = overrides.pop("at", None)
     if fixed := [key for key in overrides if not is_free(key)]:
@@ -93,7 +91,7 @@ def fork(path: Path, settings: Sequence[str]) -> RunResult:
     step = _parse_step(overrides.pop("at"))
     require_objects(parent, available=["reward"] if any(key.endswith(".reward") for key in overrides) else [])
     origin = {"run": str(parent.path), "step": step, "checkpoint": tree_sha256(_find_checkpoint(parent, step))}
-    parent_recipe, _ = read_mapping(parent.recipe)
+    parent_recipe = parent.read_recipe()
     location = {"run.directory": str(parent.path.parent), "run.name": f"{parent.path.resolve().name}-at-{step}"}
     resolved = _filter_warnings(resolve(parent_recipe, location | overrides), parent, overrides)
     _check_changes(parent_recipe, resolved, step)
@@ -172,26 +170,26 @@ def _copy_run(
 ) -> None:
     """Copy the parent up to a step. The child's folder appears atomically."""
     checkpoint = _find_checkpoint(parent, step)
-    manifest = parent.read_json("manifest.json")
+    manifest = parent.read_manifest()
     temporary = RunDirectory(child.path.with_name(f".forking-{child.path.name}"))
     shutil.rmtree(temporary.path, ignore_errors=True)
     try:
-        shutil.copytree(checkpoint, temporary.checkpoints / checkpoint.name)
+        _copy_folder(checkpoint, temporary.checkpoints / checkpoint.name)
         for folder in _list_rounds(parent):
             if int(folder.name) < _read_next_round(checkpoint):
-                shutil.copytree(folder, temporary.rounds / folder.name)
+                _copy_folder(folder, temporary.rounds / folder.name)
         for folder in list_checkpoints(parent.candidates):
             if _get_step(folder) <= step:
-                shutil.copytree(folder, temporary.candidates / folder.name)
+                _copy_folder(folder, temporary.candidates / folder.name)
         for log in parent.path.glob("*.jsonl"):
-            shutil.copy(log, temporary.path)
+            shutil.copyfile(log, temporary.path / log.name)
         temporary.truncate_after(step)
         for kept in _list_kept_checkpoints(parent, temporary, checkpoint):
-            shutil.copytree(kept, temporary.checkpoints / kept.name)
+            _copy_folder(kept, temporary.checkpoints / kept.name)
         parent_reward = resolve(parent.recipe).recipe.common.reward
         if parent_reward == resolved.recipe.common.reward:
-            for calibration in filter(Path.is_file, (parent.calibration, parent.path / CALIBRATION_FILE)):
-                shutil.copy(calibration, temporary.path)
+            if calibration := parent.read_calibration():
+                temporary.write_json(temporary.calibration.name, calibration)
         else:
             # Scores of different rewards must not be compared in the verdict.
             rows = [row | {"setup": None} for row in temporary.read_jsonl("heldout.jsonl")]
@@ -209,6 +207,13 @@ def _copy_run(
         ) from error
     finally:
         shutil.rmtree(temporary.path, ignore_errors=True)
+
+
+def _copy_folder(source: Path, target: Path) -> None:
+    """Copy the content without the permissions, because the fork of a read-only run must be able to delete it."""
+    target.mkdir(parents=True)
+    for path in source.iterdir():
+        (_copy_folder if path.is_dir() else shutil.copyfile)(path, target / path.name)
 
 
 def _list_kept_checkpoints(parent: RunDirectory, child: RunDirectory, checkpoint: Path) -> list[Path]:
@@ -229,8 +234,8 @@ def _inherit_inputs(parent_inputs: Mapping[str, Any], resolved: ResolvedRecipe) 
 
 
 def _check_changes(parent_recipe: Mapping[str, Any], resolved: ResolvedRecipe, step: int) -> None:
-    old = normalise_settings(resolve(parent_recipe).as_dict())
-    new = normalise_settings(resolved.as_dict())
+    old = flatten_recipe(resolve(parent_recipe).as_dict())
+    new = flatten_recipe(resolved.as_dict())
     for key in sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key)):
         rules = [rule for rule in FIXED_SETTINGS if key == rule or key.startswith(f"{rule}.")]
         if rules and key not in CHANGEABLE_SETTINGS:

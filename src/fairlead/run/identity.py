@@ -1,17 +1,27 @@
 """Defines when two commands are the same run, for `train`, `align`, pipelines and sweeps. This module imports no torch.
 
-They are the same if their settings differ only in those that cannot affect the result, and if the files that they read
-have the same content. `input_hashes` identifies that content.
+They are the same if the settings that the user chose differ only in those that cannot affect the result, and if the
+files that they read have the same content. `input_hashes` identifies that content. All other settings keep their stored
+values, so a changed default never makes a command another run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from fairlead._compat.recipes import get_setting, list_readings, normalise_settings
-from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, set_value
+from fairlead.algorithms import get_settings_class
+from fairlead.config.automatic import AUTO, FIXED_AUTO_VALUES
+from fairlead.config.resolve import (
+    Choices,
+    ResolvedRecipe,
+    find_changed_keys,
+    flatten,
+    is_within,
+    load_recipe,
+    set_value,
+)
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards.settings import sources
 
@@ -71,28 +81,65 @@ def _list_options(source: Any) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name not in free}
 
 
-def find_changes(stored: Mapping[str, Any], resolved: ResolvedRecipe) -> list[Change]:
-    """Return the differences that could affect the result, in the reading of the release that has the fewest."""
-    old = normalise_settings(stored)
+def flatten_recipe(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe by its dotted keys, with `auto` for the values that the run has chosen by itself."""
+    sections = {name: section for name, section in settings.items() if name != "auto"}
+    return flatten(sections) | dict.fromkeys(settings.get("auto") or (), AUTO)
+
+
+def overlaps(key: str, keys: Collection[str]) -> bool:
+    """Return whether a setting is one of ``keys``, is a part of one, or is a section that contains one."""
+    return any(is_within(key, other) or is_within(other, key) for other in keys)
+
+
+def find_differences(stored: Mapping[str, Any], resolved: ResolvedRecipe) -> list[Change]:
+    """Return all differences that could affect the result. The `run` section counts only if ``stored`` has one."""
+    # Loading fills in the settings that were added after the recipe was stored.
+    settings = load_recipe(stored, settings_of=get_settings_class).as_dict()
+    old, new = flatten_recipe(settings), flatten_recipe(resolved.as_dict())
+    keys = [key for key in find_changed_keys(old, new) if not is_free(key)]
+    if "run" not in stored:
+        keys = [key for key in keys if not is_within(key, "run")]
+
     reward_key = f"{resolved.section}.reward"
+    if _read_reward(old, reward_key) == _read_reward(new, reward_key):
+        keys = [key for key in keys if not is_within(key, reward_key)]
 
-    def compare(new: Mapping[str, Any]) -> list[Change]:
-        keys = [key for key in find_changed_keys(old, new) if not is_free(key)]
-        if _read_reward(old, reward_key) == _read_reward(new, reward_key):
-            keys = [key for key in keys if not _is_within(key, reward_key)]
-        return [Change(key, get_setting(old, key), get_setting(new, key)) for key in keys]
+    # For these settings, `auto` only stands for a value, which the user may just as well spell out.
+    plain_keys = {f"{resolved.section}.{name}" for name in FIXED_AUTO_VALUES}
+    spelled_out = {
+        key for key, value in settings.get("auto", {}).items() if key in plain_keys and new.get(key) == value
+    }
+    return [Change(key, old.get(key), new.get(key)) for key in keys if key not in spelled_out]
 
-    return min(map(compare, list_readings(stored, resolved)), key=len)
+
+def find_changes(stored: Mapping[str, Any], resolved: ResolvedRecipe, record: Mapping[str, Any]) -> list[Change]:
+    """Return the differences that the user is responsible for, by choosing a setting now or at the start.
+
+    ``record`` is the run's manifest, or another file with the field `chosen`. If it lacks that, an override that the
+    command no longer has goes unnoticed.
+    """
+    fixed = record.get("upgrade", {}).get("fixed_settings", ())
+    differences = [change for change in find_differences(stored, resolved) if not overlaps(change.key, fixed)]
+    return select_chosen(differences, record.get("chosen"), resolved.choices)
 
 
-def _is_within(key: str, section: str) -> bool:
-    return key == section or key.startswith(f"{section}.")
+def select_chosen(differences: list[Change], before: Choices | None, now: Choices) -> list[Change]:
+    """Return the differences in the settings that the user chose, at the start or now."""
+    chosen = {"algorithm", *now["settings"]}
+    if before is not None:
+        if before["recipe"] != now["recipe"]:  # Choosing a recipe chooses all of its values.
+            return differences
+        if ("train.epochs" in before["settings"]) != ("train.epochs" in chosen):
+            chosen.add("train.steps")  # A number of epochs switches off the automatic number of steps.
+        chosen.update(before["settings"])
+    return [change for change in differences if overlaps(change.key, chosen)]
 
 
 def _read_reward(flat: Mapping[str, Any], reward_key: str) -> Any:
     nested: dict[str, Any] = {}
     for key, value in flat.items():
-        if _is_within(key, reward_key):
+        if is_within(key, reward_key):
             set_value(nested, "reward" + key.removeprefix(reward_key), value)
     return _drop_free_options(nested.get("reward"))
 
@@ -107,7 +154,7 @@ def list_free_values(stored: Mapping[str, Any], resolved: ResolvedRecipe) -> dic
         if is_free(key) and resolved.is_chosen(key) and value != old.get(key)
     }
 
-    # An earlier release may have resolved the same command to another reward, which its run keeps.
+    # A default may have given the same command another reward, which its run keeps.
     old_reward, reward = (each.get(resolved.section, {}).get("reward") for each in (stored, settings))
     if reward != old_reward and _drop_free_options(reward) == _drop_free_options(old_reward):
         values[f"{resolved.section}.reward"] = reward

@@ -17,10 +17,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from fairlead._compat.releases import BUILTIN_REWARD_HASHES
 from fairlead.data.sources import find_workbook, list_data_files, read_source
 from fairlead.errors import RunError
-from fairlead.utils.files import combine_hashes, file_sha256, hash_once, tree_sha256
+from fairlead.results.tracking.upgrade import matches_former_hash
+from fairlead.utils.files import combine_hashes, file_sha256, hash_once
 
 MODEL_FILES = (
     *("config.json", "*_config.json", "fairlead.json", "preferred.json"),
@@ -41,6 +41,17 @@ INPUTS = (
 """Settings that name files, folders or functions. A name matches any part of a dotted key."""
 _OTHER_INPUTS = ("algorithm", "clean", "discard", "teacher", "tools", "environment_factory", "agent", "contamination")
 _FUNCTION = re.compile(r"(.+\.py|[\w.]+):([\w.]+)")
+
+BUILTIN_REWARD_HASHES = {
+    "fairlead.demo.chat": "26ec20d1b87e5eb02768a0368eea2b2e05510d61e9be54b76562a01bbcbfd149",
+    "fairlead.demo.gold": "2e6ddbee96ed039d3f25a7a4d1e7cebb52693d9cce188b5e79b38ab70c540244",
+    "fairlead.demo.walks": "e899848a3d86e95146d186c2e681dad8ed101953bd7146396570568ca02d0b9f",
+}
+"""Fixed identities of the reward modules that built-in pipelines use.
+
+A pipeline normally identifies a reward function by the hash of its source file. These are fixed instead, so that
+editing a comment does not rerun users' finished stages. Change an entry when its scores change.
+"""
 
 Entry = dict[str, Any]
 """An input in the manifest: its `path`, and a `sha256`, a `revision` or the hash of a function's `source`."""
@@ -155,16 +166,10 @@ def has_same_content(old: Entry, new: Entry) -> bool:
     """An edited function does not count, because a run that it has stopped must be able to continue."""
     if old.get("revision") != new.get("revision"):
         return False
-    if old.get("sha256") == new.get("sha256"):
+    if "sha256" not in old or old["sha256"] == new.get("sha256"):
         return True
-    return "sha256" in old and "files" not in old and old["sha256"] == _hash_all_bytes(new["path"])
-
-
-def _hash_all_bytes(name: str) -> str | None:
-    """Return the hash that versions up to 0.4 recorded, which covers every file of a folder."""
-    if os.path.isdir(name):
-        return tree_sha256(find_model_folder(Path(name)) or name)
-    return file_sha256(name) if os.path.isfile(name) else None
+    path = Path(new["path"])
+    return "files" not in old and matches_former_hash(old["sha256"], find_model_folder(path) or path)
 
 
 def list_changed_inputs(old: Mapping[str, Entry], new: Mapping[str, Entry]) -> list[str]:

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
@@ -20,6 +19,7 @@ from fairlead import __version__
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
+from fairlead.config.resolve import Choices
 from fairlead.data.sources import get_revision, has_revisions
 from fairlead.errors import RunError
 from fairlead.images.processor import SIZE_KEY
@@ -28,21 +28,15 @@ from fairlead.models.twin import make_twin
 from fairlead.ops.onednn import cpu_name
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.run_directory import IN_MEMORY
+from fairlead.results.tracking.upgrade import LOADER_VERSION
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.data import PythonInputs
 from fairlead.run.input_hashes import Entry, identify_input, identify_named_inputs, list_changed_inputs
-from fairlead.run.starting_model import LOADER_VERSION
 from fairlead.training.budget import TokenBudget
 from fairlead.types import Algorithm, Progress
 from fairlead.utils import devices
 
 FORMAT_VERSION = 1
-
-
-def read_manifest(folder: Path) -> dict[str, Any]:
-    """Return the manifest of an unfinished run, which resumes with the same template and micro-batch size."""
-    directory = RunDirectory(folder)
-    return directory.read_json("manifest.json") if directory.manifest.is_file() else {}
 
 
 def fingerprint_inputs(
@@ -110,7 +104,7 @@ def get_revisions(inputs: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
 
 def require_same_inputs(directory: RunDirectory, inputs: Mapping[str, Any]) -> None:
     """Raise RunError if an input has changed since the run in this directory was started."""
-    original = directory.read_json("manifest.json")["inputs"] if directory.manifest.is_file() else {}
+    original = directory.read_manifest().get("inputs", {})
     if changed := list_changed_inputs(original, inputs):
         raise RunError(
             f"{directory.path} was started with different content of {', '.join(changed)}",
@@ -120,7 +114,7 @@ def require_same_inputs(directory: RunDirectory, inputs: Mapping[str, Any]) -> N
 
 def require_objects(directory: RunDirectory, available: Collection[str] = ()) -> None:
     """Raise RunError if the run was started with Python objects other than the ``available`` ones."""
-    original = directory.read_json("manifest.json").get("inputs", {}) if directory.manifest.is_file() else {}
+    original = directory.read_manifest().get("inputs", {})
     if names := [name for name, entry in original.items() if entry.get("path") == IN_MEMORY and name not in available]:
         raise RunError(
             f"{directory.path} was given Python objects for {' and '.join(names)}, and cannot continue without them",
@@ -140,12 +134,14 @@ def write_manifest(
     notes: Sequence[str],
     *,
     steps: int,
+    choices: Choices,
+    heldout_hashes: Sequence[str],
     objective: Sequence[str] = (),
 ) -> None:
-    """Write manifest.json. A resumed run keeps its creation time, its parent and its earlier fast-path decisions."""
+    """Write manifest.json. A resumed run keeps what was settled at its start, and its earlier fast-path decisions."""
     require_same_inputs(directory, inputs)
     require_objects(directory, inputs)
-    previous = directory.read_json("manifest.json") if directory.manifest.is_file() else {}
+    previous = directory.read_manifest()
     image_size = stage.renderer.tokenizer.init_kwargs.get(SIZE_KEY)
     directory.write_json(
         "manifest.json",
@@ -154,9 +150,11 @@ def write_manifest(
             "algorithm": algorithm.name,
             "name": directory.path.name,
             "created": previous.get("created") or format_now(),
-            **({"parent": previous["parent"]} if "parent" in previous else {}),
+            **{name: previous[name] for name in ("parent", "layout", "audits_labels") if name in previous},
+            **({"upgrade": previous["upgrade"] | {"is_announced": True}} if "upgrade" in previous else {}),
             **({"caller": "trl"} if stage.is_trl_script else {}),
             "seed": stage.recipe.seed,
+            "chosen": previous.get("chosen") if previous else choices,
             "steps": steps,
             "objective": list(objective),
             "versions": read_versions(),
@@ -176,10 +174,11 @@ def write_manifest(
             "micro_batch_tokens": stage.budget.tokens,
             "recovery": stage.recovery.state_dict(),
             "batch_limits": stage.models.batch_limits.state_dict(),
-            "loader_version": previous.get("loader_version", 1) if previous else LOADER_VERSION,
+            "loader_version": LOADER_VERSION,
             "fast_paths": _merge_fast_paths(previous, stage.models.fast_paths),
             "notes": list(notes),
             **({"doubts": list(map(asdict, stage.doubts))} if stage.doubts else {}),
+            "heldout_prompts": previous.get("heldout_prompts", list(heldout_hashes)),
         },
     )
 
@@ -201,14 +200,26 @@ def restore_threads(directory: RunDirectory, say: Callable[[str], None]) -> None
 
 
 def describe_upgrade(manifest: Mapping[str, Any]) -> list[str]:
-    """Return a notice if another version wrote the manifest of a resumed run. Version 0.1 did not record itself."""
-    previous = manifest.get("versions", {}).get("fairlead", "0.1")
-    if not manifest or previous == __version__:
-        return []
-    return [
-        f"this run was last trained with Fairlead {previous}; version {__version__} continues it with its stored "
-        "settings and state, but the last bits of the results may differ"
-    ]
+    """Return one notice if another version has trained a resumed run, with all that the run continues without."""
+    previous = manifest.get("versions", {}).get("fairlead", "0.1")  # Version 0.1 did not record itself.
+    sentences: list[str] = []
+    if manifest and previous != __version__:
+        sentences.append(
+            f"This run was last trained with Fairlead {previous}. Version {__version__} continues it with its stored "
+            "settings and state, but the results may differ."
+        )
+
+    if (upgrade := manifest.get("upgrade")) and not upgrade["is_announced"]:
+        if upgrade["removed"]:
+            sentences.append(f"The run continues without what no longer exists: {'; '.join(upgrade['removed'])}.")
+        if "split" in upgrade["unchecked"]:
+            sentences.append(
+                "It did not store which prompts it held out. They are the same, unless its rows have images or come "
+                "from an annotation tool, which are now read differently."
+            )
+        if "rows" in upgrade["unchecked"]:
+            sentences.append("The rows that were passed from Python cannot be compared with those that it began with.")
+    return [" ".join(sentences)] if sentences else []
 
 
 class BudgetNote:

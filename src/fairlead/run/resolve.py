@@ -15,13 +15,14 @@ from typing import Any
 
 from fairlead.algorithms import get_settings_class
 from fairlead.config import AdapterSection
+from fairlead.config.automatic import AUTO, is_limit
 from fairlead.config.files import parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, load_recipe, set_value
 from fairlead.errors import ConfigError, RunError
 from fairlead.results.diagnostics.callers import find_free_name
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.moved import update_moved_paths
-from fairlead.run.identity import Change, describe_changes, find_changes, list_free_values
+from fairlead.run.identity import Change, describe_changes, find_changes, find_differences, list_free_values
 from fairlead.run.inherit import SIZE_DEPENDENT_RECIPE, inherit_settings
 from fairlead.run.input_hashes import has_same_content, identify_input
 from fairlead.utils import messages
@@ -37,12 +38,28 @@ def resolve(
     source: str | Path | Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any] = ()
 ) -> ResolvedRecipe:
     """Load a recipe, apply ``overrides``, and adapt it to the starting model with `follow_adapter`."""
+    source = upgrade_source(source)
     overrides = add_adapter_if_quantised(source, overrides)
     resolved = load_recipe(source, overrides, settings_of=get_settings_class)
     common = resolved.recipe.common
     if (common.environment_factory or common.agent) and (example := list_example_task(resolved)):
         resolved = load_recipe(source, {**_parse_overrides(overrides), **example}, settings_of=get_settings_class)
     return follow_adapter(resolved)
+
+
+def upgrade_source(source: str | Path | Mapping[str, Any]) -> str | Path | Mapping[str, Any]:
+    """If ``source`` is the recipe.yaml of a run, return it in today's form. Any other source is returned as it is."""
+    if not isinstance(source, str | Path):
+        return source
+    run = RunDirectory(Path(source).parent)
+    is_stored = Path(source) == run.recipe and os.path.isfile(run.recipe) and os.path.isfile(run.manifest)
+    return _get_stored_source(run) if is_stored else source
+
+
+def _get_stored_source(run: RunDirectory) -> Path | dict[str, Any]:
+    """Return the file itself if it has today's form, so that errors can name its lines."""
+    recipe = run.read_recipe()
+    return run.recipe if recipe == read_mapping(run.recipe)[0] else recipe
 
 
 def _parse_overrides(overrides: Sequence[str] | Mapping[str, Any]) -> Mapping[str, Any]:
@@ -122,10 +139,10 @@ def follow_adapter(resolved: ResolvedRecipe) -> ResolvedRecipe:
 
 def _read_adapter_settings(folder: Path) -> AdapterSection:
     """Read an adapter's settings from its run's recipe, where they are concise, or else from adapter_config.json."""
-    recipe = folder.parent / "recipe.yaml"
-    if recipe.is_file():
-        with contextlib.suppress(ConfigError, ValueError):
-            adapter = AdapterSection.model_validate(read_mapping(recipe)[0]["model"]["adapter"])
+    run = RunDirectory(folder.parent)
+    if run.recipe.is_file():
+        with contextlib.suppress(ConfigError, RunError, ValueError):
+            adapter = AdapterSection.model_validate(run.read_recipe()["model"]["adapter"])
             saved = json.loads((folder / "adapter_config.json").read_text("utf-8"))
             if saved.get("task_type") == "CAUSAL_LM" and saved.get("modules_to_save") and not adapter.modules_to_save:
                 # The run added the output head because of an untrained end token.
@@ -149,45 +166,64 @@ def locate_run(resolved: ResolvedRecipe, folder: Path | None = None) -> tuple[Pa
 
 
 def match_stored_recipe(path: Path, resolved: ResolvedRecipe) -> ResolvedRecipe:
-    """Return the recipe stored in ``path`` if it is the same run as ``resolved``, whichever release wrote it.
+    """Return the recipe stored in ``path`` if it is the same run as ``resolved``.
 
     It takes the settings of ``resolved`` that cannot affect the result, and other paths with the same content. Without
-    a stored recipe, return ``resolved``. Raises a RunError that names the differences if there are any others.
+    a stored recipe, return ``resolved``. Raises a RunError that names the differences if the user chose any others.
     """
-    recipe_file = RunDirectory(path).recipe
-    if not recipe_file.is_file():
+    directory = RunDirectory(path)
+    if not directory.recipe.is_file():
         return resolved
     try:
-        update_moved_paths(RunDirectory(path))
-        stored = load_recipe(recipe_file, settings_of=get_settings_class)
+        update_moved_paths(directory)
+        stored = _load_stored_recipe(directory)
     except ConfigError as error:
         message = f"{path} contains a run whose recipe cannot be read: {error.message}"
         raise RunError(message, _suggest_name(path)) from error
 
     settings = stored.as_dict()
-    changes = find_changes(settings, resolved)
-    renamed = {change.key: change.new for change in changes if _is_renamed_input(RunDirectory(path), change)}
+    manifest = directory.read_manifest()
+    changes = find_changes(settings, resolved, manifest)
+    renamed = {change.key: change.new for change in changes if _is_renamed_input(manifest, change)}
     if others := [change for change in changes if change.key not in renamed]:
         raise RecipeChangedError(path, others)
+
+    kept = [change for change in find_differences(settings, resolved) if change not in changes]
+    if kept and not manifest and not directory.checkpoints.is_dir():
+        # Nothing has been trained, and only the manifest could tell a changed default from a dropped override.
+        return resolved
 
     if values := list_free_values(settings, resolved) | renamed:
         for key, value in values.items():
             set_value(settings, key, value)
         stored = load_recipe(settings, settings_of=get_settings_class)
-    return replace(resolved, recipe=stored.recipe)
+    warnings = (*resolved.warnings, *_describe_kept_settings(kept, manifest))
+    return replace(resolved, recipe=stored.recipe, warnings=tuple(dict.fromkeys(warnings)))
 
 
-def _is_renamed_input(directory: RunDirectory, change: Change) -> bool:
-    if not change.key.startswith("data.") or not isinstance(change.new, str) or not directory.manifest.is_file():
+def _load_stored_recipe(directory: RunDirectory) -> ResolvedRecipe:
+    return load_recipe(_get_stored_source(directory), settings_of=get_settings_class)
+
+
+def _describe_kept_settings(kept: Sequence[Change], manifest: Mapping[str, Any]) -> list[str]:
+    """Name the stored settings that a new run would not have, except for limits that the run has changed itself."""
+    converted = manifest.get("upgrade", {}).get("fixed_settings", ())  # The notice of the upgrade covers these.
+    named = [each for each in kept if each.key not in converted and not (is_limit(each.key) and each.old == AUTO)]
+    values = ", ".join(f"{key}={json.dumps(old)}" for key, old, _ in named)
+    return [f"the run keeps its stored settings where they differ from the defaults: {values}"] if named else []
+
+
+def _is_renamed_input(manifest: Mapping[str, Any], change: Change) -> bool:
+    if not change.key.startswith("data.") or not isinstance(change.new, str):
         return False
-    old = directory.read_json("manifest.json").get("inputs", {}).get(change.key, {})
+    old = manifest.get("inputs", {}).get(change.key, {})
     new = identify_input(change.new) if "sha256" in old else None
     return new is not None and has_same_content(old, new)
 
 
 def store_changed_settings(directory: RunDirectory, resolved: ResolvedRecipe) -> None:
     """Write the settings that `match_stored_recipe` has let a resumed run change, and say which they are."""
-    old = flatten(load_recipe(directory.recipe, settings_of=get_settings_class).as_dict())
+    old = flatten(_load_stored_recipe(directory).as_dict())
     new = flatten(resolved.as_dict())
     if keys := [key for key in find_changed_keys(old, new) if key in new]:
         directory.write_text(directory.recipe.name, resolved.as_yaml())

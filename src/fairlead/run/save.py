@@ -14,7 +14,6 @@ from safetensors import SafetensorError
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import has_reasoning
-from fairlead.config.files import read_mapping
 from fairlead.errors import RunError, describe_error
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
@@ -88,8 +87,8 @@ def _write_run(parent: RunDirectory, run: RunDirectory, stage: RunContext, model
         run.truncate_after(step - 1)  # An evaluation and samples at this step would be those of the whole update.
         run.append("metrics.jsonl", [{**latest, **model.metrics, "step": step}])
         run.append("heldout.jsonl", [model.heldout] if model.heldout else [])
-    recipe = read_mapping(parent.recipe)[0]
-    manifest = parent.read_json("manifest.json")
+    recipe = parent.read_recipe()
+    manifest = parent.read_manifest()
     recipe["run"]["name"] = Path(recipe["run"]["name"] or parent.path.name, run.path.name).as_posix()
     recipe["train"]["steps"] = step or None
     run.write_text("recipe.yaml", yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))

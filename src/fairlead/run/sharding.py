@@ -45,7 +45,7 @@ def check_sharding(recipe: Recipe, ranks: Ranks, *, is_resumed: bool) -> None:
         )
 
 
-def distribute(recipe: Recipe, models: Models, ranks: Ranks, *, is_released: bool = False) -> None:
+def distribute(recipe: Recipe, models: Models, ranks: Ranks, *, joins_layers: bool = True) -> None:
     """Give all ranks the same trainable weights and, with `train.shard`, give each rank its shards."""
     num_shards = count_shards(recipe.train.shard, ranks.size)
     if num_shards == 1:
@@ -53,7 +53,7 @@ def distribute(recipe: Recipe, models: Models, ranks: Ranks, *, is_released: boo
         return
     from fairlead.training.fsdp import join_shared_layers, shard
 
-    if not is_released:  # The checkpoints of version 0.3 have separate weights for these layers.
+    if joins_layers:
         join_shared_layers(models)
     shard(models, ranks, num_shards=num_shards, is_offloaded=recipe.train.offload_shards)
 

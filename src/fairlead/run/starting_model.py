@@ -29,17 +29,6 @@ from fairlead.utils.messages import WarningText
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-LOADER_VERSION = 6
-"""Stored in the manifest, so that runs resume as they began.
-
-Version 1 loads only the text model of some multimodal checkpoints, does not use float16, has no router loss, keeps an
-untrained end token, and trains a reward model on truncated responses without an end token. Up to version 2,
-`target_modules` never names fused experts, and images keep their full size. Up to version 3, a loaded model is trained
-in float16 if it has that dtype, its whole adapter and head are trained, `fairlead.trl` converts some fields
-differently, and data are read as `fairlead._compat.reading` selects. Up to version 4, the rows of a conversation may
-be in both splits, retention has no system prompt and looks only at openings, and offline steering slows down even far
-below its budget. Up to version 5, held-out scores decide when an online run ends.
-"""
 SAME_ROW = 0.03
 """Rows of the output head count as equal if their distance is below this share of the median distance."""
 
@@ -69,15 +58,13 @@ def load_start(
     device: torch.device,
     *,
     in_shards: bool,
-    is_legacy: bool,
+    text_only: bool,
 ) -> Base:
     """Load `model.path`, or prepare the ``model`` object if there is one."""
     section = recipe.model
     tokenizer = renderer.tokenizer
     template = renderer.template
     heads = recipe.settings.reward_heads if isinstance(recipe.settings, RewardSettings) else None
-    if is_legacy and tries_float16(section, device):
-        paths.disable("float16", "the run began without it", quiet=True)
     if model is None:
         return load_base(
             section,
@@ -89,7 +76,7 @@ def load_start(
             role=role,
             reward_heads=heads,
             fast_paths=paths,
-            text_only=is_legacy,
+            text_only=text_only,
         )
     is_classifier = type(model).__name__.endswith("SequenceClassification")
     num_labels = build_label_config(heads)["num_labels"]

@@ -45,7 +45,6 @@ from fairlead.run.manifest import (
     describe_upgrade,
     fingerprint_inputs,
     get_revisions,
-    read_manifest,
     require_same_inputs,
     restore_threads,
     write_manifest,
@@ -159,6 +158,7 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
         with directory.lock(), messages.recording_to(directory.log):
             refuse_finished(directory)  # Another process may have finished it before we got the lock.
             directory.clear_leftovers()
+            directory.store_upgrade()
             store_changed_settings(directory, resolved)
             restore_threads(directory, messages.log)
             try:
@@ -205,7 +205,7 @@ def _build_and_train(
         plan = plan_training(stage, algorithm, setup.inputs, new_keys, partial(make_room, stage, loaded.memory))
         with ranks.allow_delays():
             if ranks.is_main_process:
-                _record_plan(plan, resolved, setup, hashes, notes)
+                _record_plan(plan, resolved, setup, hashes, notes, loaded.heldout_hashes)
 
         with _sync_user_model(plan.stage, setup.inputs, hashes) as user_model:
             summary = TrainingRun(plan, setup.inputs, user_model, on_begin).train(progress, check_seconds)
@@ -230,7 +230,7 @@ def _set_up(
     _report_default_paths(resolved, inputs, report)
 
     hashes: Hashes = {}
-    manifest = read_manifest(directory.path)
+    manifest = directory.read_manifest()
     if ranks.is_main_process:
         with progress("hashing data and model"), ranks.announce_busy():
             hashes = fingerprint_inputs(resolved.recipe, inputs, manifest.get("inputs", {}))
@@ -293,7 +293,12 @@ def _fit_to_device(loaded: LoadedRun, resolved: ResolvedRecipe, setup: RunSetup)
 
 
 def _record_plan(
-    plan: TrainingPlan, resolved: ResolvedRecipe, setup: RunSetup, hashes: Hashes, earlier_notes: Sequence[str]
+    plan: TrainingPlan,
+    resolved: ResolvedRecipe,
+    setup: RunSetup,
+    hashes: Hashes,
+    earlier_notes: Sequence[str],
+    heldout_hashes: Sequence[str],
 ) -> None:
     """Report the plan, check that its results can be saved, and write the final recipe and the manifest."""
     stage = plan.stage
@@ -310,7 +315,17 @@ def _record_plan(
     if stage.recipe.auto != resolved.recipe.auto:
         directory.write_text("recipe.yaml", replace(resolved, recipe=stage.recipe).as_yaml())
     notes = (*earlier_notes, *stage.notes)
-    write_manifest(directory, stage, plan.algorithm, hashes, notes, steps=plan.num_steps, objective=plan.objective)
+    write_manifest(
+        directory,
+        stage,
+        plan.algorithm,
+        hashes,
+        notes,
+        steps=plan.num_steps,
+        choices=resolved.choices,
+        heldout_hashes=heldout_hashes,
+        objective=plan.objective,
+    )
 
 
 @contextlib.contextmanager

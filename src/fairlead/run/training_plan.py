@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
-from fairlead._compat.context import apply_assigned
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import ConfigError
 from fairlead.run.data import PythonInputs
@@ -57,7 +56,7 @@ def plan_training(
     _check_judge(stage)
     check_inputs(stage)
     source = algorithm.source(stage)
-    outline = apply_assigned(stage, find_outline(source))  # Older custom sources assign it to the context.
+    outline = find_outline(source)
     stage.position.set_length(source.num_steps, outline)
 
     stage, probe = adapt_to_response_length(source, stage, new_keys)

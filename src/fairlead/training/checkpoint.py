@@ -20,8 +20,8 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import nn
 
-from fairlead._compat.intervention_state import add_intervention_state
 from fairlead.errors import CheckpointError, FairleadError
+from fairlead.results.tracking.upgrade import upgrade_state
 from fairlead.training.optim import Optimizer
 from fairlead.training.sharded_tensors import StoredTensors, find_writer, get_local_shard, write
 from fairlead.types import Ranks
@@ -30,8 +30,6 @@ from fairlead.utils.files import file_sha256, fsync, move
 FORMAT_VERSION = 2
 WEIGHTS_PREFIX = "weights-of-"
 """Begins the name of a checkpoint whose optimizer state has been removed."""
-OPTIONAL_PARTS = ("movement", "batch_limits", "recovery")
-"""Parts of the state that checkpoints from earlier releases do not have."""
 
 
 class Stateful(Protocol):
@@ -156,9 +154,9 @@ class RunState:
         self.optimizer.load_tensors(
             {key: states.read(key, self.parameters[key.rpartition("|")[0]], self.ranks) for key in sorted(states.names)}
         )
-        state = add_intervention_state(json.loads((folder / "state.json").read_text("utf-8")))
+        state = upgrade_state(json.loads((folder / "state.json").read_text("utf-8")))
         for name, part in self.parts.items():
-            if name in state or name not in OPTIONAL_PARTS:
+            if state[name] is not None:
                 part.load_state_dict(state[name])
         before = manifest.get("ranks", 1)
         now = self.ranks.size

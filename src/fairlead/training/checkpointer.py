@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from fairlead._compat.checkpointer import keep_best_tracking
 from fairlead.config import parse_interval
 from fairlead.errors import Interrupted, Terminated
 from fairlead.training.checkpoint import WEIGHTS_PREFIX, RunState, list_checkpoints, load_weights, verify
@@ -16,7 +15,6 @@ from fairlead.types import Progress
 from fairlead.utils.files import move
 
 
-@keep_best_tracking
 class Checkpointer:
     """An observer that saves checkpoints: at an interval, on request and at the end. It must be the last observer.
 

@@ -10,7 +10,6 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch import Tensor, nn
 
-from fairlead._compat import formerly
 from fairlead.config import OptimSection
 from fairlead.errors import ConfigError
 from fairlead.training.optimizers import AdamWBfloat16, Lion, Muon
@@ -18,7 +17,6 @@ from fairlead.training.sharded_tensors import get_local_shard
 from fairlead.utils import devices
 
 
-@formerly(forget="reset_state")
 class Optimizer:
     """Wraps a torch optimizer over named parameters, and sets its learning rate from the step number.
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fairlead.config.files import read_mapping
 from fairlead.config.resolve import ResolvedRecipe, flatten
 from fairlead.data.heldout import prompt_key
 from fairlead.data.pack import best_fit
@@ -18,10 +17,10 @@ from fairlead.errors import ConfigError
 from fairlead.images.locations import use_image_settings
 from fairlead.images.processor import SIZE_KEY
 from fairlead.models.architecture import get_max_positions
+from fairlead.results.tracking import RunDirectory
 from fairlead.run.arguments import read_arguments
-from fairlead.run.data import PythonInputs, began_before, follow_manifest, store_images_for
+from fairlead.run.data import PythonInputs, store_images_for
 from fairlead.run.in_memory import UnfinishedRun
-from fairlead.run.manifest import read_manifest
 from fairlead.trl.configs import OnlineConfig, SFTConfig
 from fairlead.trl.launch import convert_sharding
 from fairlead.trl.metrics import convert_best_metric
@@ -29,13 +28,6 @@ from fairlead.trl.rows import encode_turns, is_conversational
 from fairlead.trl.settings import convert_fields, count_interval, find_first_evaluation, list_changed_fields
 from fairlead.trl.splits import SplitReader, list_set_names
 from fairlead.trl.tokenized import compute_own_metrics
-
-CORRECTED_SETTINGS = """
-    optim.name optim.min_learning_rate_ratio train.steps train.batch_size train.best_metric tracking.project
-    data.max_prompt_length grpo.rollout_size grpo.scale_epsilon grpo.num_eval_prompts rloo.num_eval_prompts
-    rloo.loss_agg_mode rloo.reward_clip
-""".split()  # noqa: SIM905
-"""Version 0.3 derived these differently from the same fields. Its runs resume with their stored values."""
 
 
 def build_job(
@@ -52,10 +44,8 @@ def build_job(
         trainer.processing_class.init_kwargs[SIZE_KEY] = image_size
 
     image_folder = (args.fairlead_settings or {}).get("data.image_folder")
-    manifest = read_manifest(folder)
-    is_released_run = began_before(manifest, 4)
-    job = _Job(trainer, settings, notes, partial(SplitReader, trainer, as_released=is_released_run))
-    with store_images_for(follow_manifest(PythonInputs(), manifest), image_size), use_image_settings(image_folder):
+    job = _Job(trainer, settings, notes)
+    with store_images_for(image_size), use_image_settings(image_folder):
         if args.fairlead_auto or trainer.episodes.get("environment_factory"):
             job.pass_rows(datasets)
         else:
@@ -66,12 +56,7 @@ def build_job(
     settings |= _convert_intervals(args, changed, settings, epoch_steps)
     if args.metric_for_best_model:
         settings["train.best_metric"] = convert_best_metric(args, trainer.algorithm, job.eval_sets)
-    if is_released_run:
-        stored = flatten(read_mapping(folder / "recipe.yaml")[0])
-        for key in settings.keys() & CORRECTED_SETTINGS:
-            del settings[key]
-            settings |= {key: stored[key]} if key in stored else {}
-    settings |= _choose_sharding(trainer, folder if manifest else None, notes)
+    settings |= _choose_sharding(trainer, RunDirectory(folder), notes)
     settings |= args.fairlead_settings or {}
 
     resolved, inputs = read_arguments(
@@ -94,10 +79,10 @@ def build_job(
     return replace(resolved, warnings=(*resolved.warnings, *notes)), inputs
 
 
-def _choose_sharding(trainer: Any, resumed: Path | None, notes: list[str]) -> dict[str, Any]:
+def _choose_sharding(trainer: Any, run: RunDirectory, notes: list[str]) -> dict[str, Any]:
     """Follow the launch configuration. A resumed run keeps its own settings, however it is launched."""
-    if resumed is not None:
-        stored = read_mapping(resumed / "recipe.yaml")[0]
+    if run.manifest.is_file():
+        stored = run.read_recipe()
         keys = {"train.shard", "train.offload_shards", "train.compact_checkpoints"} - flatten(
             stored.get("auto", {})
         ).keys()
@@ -115,13 +100,10 @@ def _choose_sharding(trainer: Any, resumed: Path | None, notes: list[str]) -> di
 class _Job:
     """Collects the data of a job, and adds what depends on them to ``settings`` and ``notes``."""
 
-    def __init__(
-        self, trainer: Any, settings: dict[str, Any], notes: list[str], open_reader: Callable[[Any, str], SplitReader]
-    ) -> None:
+    def __init__(self, trainer: Any, settings: dict[str, Any], notes: list[str]) -> None:
         self._trainer = trainer
         self._settings = settings
         self._notes = notes
-        self._open_reader = open_reader
         self.recipe: Any = trainer.algorithm if trainer.args.fairlead_auto else {"algorithm": trainer.algorithm}
         self.sources = {"model": trainer.model, "tokenizer": trainer.processing_class}
         self.splits: dict[str, GivenSplit] = {}
@@ -135,7 +117,9 @@ class _Job:
                 "with fairlead_auto or an environment, eval_dataset cannot be several sets", hint="pass one of them"
             )
         rows = {
-            split: self._open_reader(data, split).list_rows() for split, data in datasets.items() if data is not None
+            split: SplitReader(self._trainer, data, split).list_rows()
+            for split, data in datasets.items()
+            if data is not None
         }
         self.sources |= {"data": rows.get("train"), "eval_data": rows.get("eval")}
         self.num_rows = len(rows.get("train", ()))
@@ -151,14 +135,16 @@ class _Job:
         settings = self._settings
         heldout = datasets["eval"]
         sets = heldout if isinstance(heldout, Mapping) else {"": heldout}
-        readers = {str(name): self._open_reader(each, "eval") for name, each in sets.items() if each is not None}
+        readers = {
+            str(name): SplitReader(self._trainer, each, "eval") for name, each in sets.items() if each is not None
+        }
         named = {name: reader.read() for name, reader in readers.items()}
         if named:
             self.splits["eval"] = next(iter(named.values()))
         if isinstance(heldout, Mapping):
             self.eval_sets = named
 
-        reader = self._open_reader(datasets["train"], "train") if trains else next(iter(readers.values()))
+        reader = SplitReader(self._trainer, datasets["train"], "train") if trains else next(iter(readers.values()))
         training = self.splits["train"] = reader.read() if trains else self.splits["eval"]
         self.num_rows = training.epoch_size or len(training.records)
         self._notes += [*sorted(reader.tokenizer.notes), *reader.describe_columns(), *_describe_overlap(self.splits)]

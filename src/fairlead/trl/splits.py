@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -35,25 +34,19 @@ def list_set_names(dataset: Any) -> list[str]:
 
 
 class SplitReader:
-    """Reads one data set as the split `train` or `eval`. A stream is read only as far as `max_steps` needs it.
+    """Reads one data set as the split `train` or `eval`. A stream is read only as far as `max_steps` needs it."""
 
-    A run of version 0.3 is read ``as_released``, so that it resumes with the same rows in the same order.
-    """
-
-    def __init__(self, trainer: Any, dataset: Any, split: str, *, as_released: bool = False) -> None:
+    def __init__(self, trainer: Any, dataset: Any, split: str) -> None:
         self._trainer = trainer
         self._dataset = dataset
         self._split = split
-        self._as_released = as_released
-        self._args = args = copy.copy(trainer.args)
-        if as_released:
-            args.dataset_kwargs = None
+        self._args = args = trainer.args
         self._max_length: int = getattr(args, "max_length", None) or 2**30
 
         self.packing: str | None = None
         """The strategy, if this split is packed."""
         self.is_stream = not hasattr(dataset, "__len__")
-        self._is_in_order = args.train_sampling_strategy == "sequential" or (self.is_stream and not as_released)
+        self._is_in_order = args.train_sampling_strategy == "sequential" or self.is_stream
         if isinstance(dataset, ConstantLengthDataset):
             self._max_length = dataset.seq_length
             self.is_stream = not hasattr(dataset.dataset, "__len__")
@@ -76,8 +69,7 @@ class SplitReader:
         """Convert each row as it is read, so that only one row's images are in memory at a time."""
         name = f"{self._split}_dataset"
         dataset = self._dataset.read_once() if isinstance(self._dataset, ConstantLengthDataset) else self._dataset
-        limit = self._count_needed_rows() if self._as_released else None
-        for self.position, row in enumerate(islice(leave_undecoded(as_rows(dataset, name)), limit)):
+        for self.position, row in enumerate(leave_undecoded(as_rows(dataset, name))):
             for converted in self._convert(row, f"row {self.position}"):
                 self.first_row = self.first_row or converted
                 yield converted

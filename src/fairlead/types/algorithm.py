@@ -8,7 +8,6 @@ from typing import Any, Generic, Literal, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 
-from fairlead._compat import formerly
 from fairlead.types.batches import TokenBatch
 from fairlead.types.outputs import Metrics, Outputs
 from fairlead.types.ranks import Ranks
@@ -44,7 +43,6 @@ Prepare = Callable[[Call, Sequence[Any], Ranks], Sequence[Any]]
 """Returns this process's micro-batches with ``statistics`` filled in, computed over the whole step on all ranks."""
 
 
-@formerly(uniform="same_weight_per_token")
 @dataclass(frozen=True, slots=True)
 class Pass:
     """One forward and backward pass of one role. ``needs`` names the fields of `Outputs` to compute."""
@@ -168,7 +166,6 @@ ReferenceUse = Literal["live", "first", "moving"]
 """
 
 
-@formerly(headline="console_metrics", compares="disable_dropout")
 @dataclass(frozen=True, slots=True)
 class Algorithm(Generic[C]):
     """A training algorithm.

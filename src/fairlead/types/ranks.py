@@ -9,19 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fairlead._compat import formerly
 
-
-@formerly(
-    is_leader="is_main_process",
-    share="split_by_size",
-    part="split_range",
-    from_leader="broadcast",
-    tensors_from_leader="broadcast_tensors",
-    whole="gather_concat",
-    alike="broadcast_parameters",
-    together="shared_errors",
-)
 class Ranks:
     """A single process. `fairlead.training.distributed.Group` implements the same interface for several.
 

@@ -541,7 +541,7 @@ def test_unfrozen_policy_and_value_layers_are_imported() -> None:
     imported = import_with(model={"model_path": "gpt2", "num_layers_unfrozen": 3}, method__num_value_layers_unfrozen=2)
     recipe = resolve_imported(imported).recipe
     assert (recipe.model.adapter, recipe.model.num_layers_unfrozen) == (None, 3)
-    assert (recipe.settings.value.trunk, recipe.settings.value.num_layers) == ("layers", 2)
+    assert (recipe.settings.value.backbone, recipe.settings.value.num_layers) == ("layers", 2)
     assert resolve_imported(import_with(model={"model_path": "gpt2"})).recipe.model.num_layers_unfrozen is None
     with_adapter = import_with(method__num_value_layers_unfrozen=2)
     assert "value" not in with_adapter.recipe["ppo"]

@@ -50,7 +50,7 @@ def test_rows_do_not_depend_on_the_size_of_the_parts(tmp_path: Path, monkeypatch
 KILL_SCRIPT = """
     import os, signal, sys
     from pathlib import Path
-    from fairlead.data.stack_exchange import processes, run
+    from fairlead.data.prepare.stack_exchange import processes, run
     from tests.data.stack_exchange.dumps import prepare_dump
     done, call = 0, processes._run_task
     def kill_at(what):

@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead._compat.retired import rate
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.stats.measure import Bar, Lengths, Measures, clustered_rate, histogram, measure, summarise_lengths
@@ -133,19 +132,6 @@ def test_held_out_prompts_that_overlap_the_training_data_are_counted() -> None:
 
 
 # --- rates ---------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("hits", "number", "low", "high"),
-    [(81, 263, 0.2553, 0.3662), (15, 148, 0.0624, 0.1605), (0, 20, 0.0, 0.1611), (1, 29, 0.0061, 0.1718)],
-)
-def test_the_confidence_interval_of_a_rate_matches_newcombes_table(
-    hits: int, number: int, low: float, high: float
-) -> None:
-    """The values are from Newcombe 1998, "Two-sided confidence intervals for the single proportion", table I, method 3
-    (Wilson)."""
-    estimate = rate(hits, number)
-    assert (estimate.low, estimate.high) == (pytest.approx(low, abs=5e-5), pytest.approx(high, abs=5e-5))
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=30), st.integers(1, 9))

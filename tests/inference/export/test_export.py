@@ -46,8 +46,8 @@ def save_policy(folder: Path) -> Path:
 def test_exports_contain_the_template_eos_and_sampling_settings_and_share_a_folder(
     folder: Path, tmp_path: Path
 ) -> None:
-    first = export(folder, "gguf", kind="f32")
-    second = export(folder, "ollama", kind="Q8_0")
+    first = export(folder, "gguf", type="f32")
+    second = export(folder, "ollama", type="Q8_0")
     assert [Path(each["file"]).name for each in (first, second)] == ["tiny-F32.gguf", "tiny-Q8_0.gguf"]
     assert first["files"]["tiny-F32.gguf"]["verification"]["same_tokens"] > 0
     assert {path.name for path in (tmp_path / "exports/tiny").iterdir()} == {
@@ -66,17 +66,17 @@ def test_exports_contain_the_template_eos_and_sampling_settings_and_share_a_fold
 
 
 def test_repeating_an_export_writes_nothing_and_other_folders_are_not_overwritten(folder: Path) -> None:
-    file = Path(export(folder, "gguf", kind="f32")["file"])
+    file = Path(export(folder, "gguf", type="f32")["file"])
     before = file.stat().st_mtime_ns
-    export(folder, "gguf", kind="f32")
+    export(folder, "gguf", type="f32")
     assert file.stat().st_mtime_ns == before
     other = save_policy(folder.parent / "other")
     with pytest.raises(RunError, match="contains an export of a different model or of different weights"):
-        export(other, "gguf", kind="f32", out=file.parent)
+        export(other, "gguf", type="f32", out=file.parent)
     (folder.parent / "full").mkdir()
     (folder.parent / "full/notes.txt").write_text("mine")
     with pytest.raises(RunError, match="contains files that do not belong to an export"):
-        export(other, "gguf", kind="f32", out=folder.parent / "full")
+        export(other, "gguf", type="f32", out=folder.parent / "full")
 
 
 def test_invalid_exports_raise_with_the_reason(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,7 +84,7 @@ def test_invalid_exports_raise_with_the_reason(folder: Path, tmp_path: Path, mon
         export(folder, "onnx")
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ConfigError, match="--type q4_k_m needs `llama-quantize`"):
-        export(folder, "gguf", kind="q4_k_m")
+        export(folder, "gguf", type="q4_k_m")
     AutoModelForSequenceClassification.from_config(build_plain_model("llama").config).save_pretrained(
         tmp_path / "reward"
     )
@@ -102,7 +102,7 @@ def test_a_file_that_fails_verification_is_not_written(folder: Path, monkeypatch
     wrong = families.Family("llama", fixed=families.SILU)  # Queries and keys are not permuted.
     monkeypatch.setitem(families.FAMILIES, "llama", wrong)
     with pytest.raises(ModelError, match=r"tiny-F32\.gguf.* does not reproduce the model in llama\.cpp"):
-        export(folder, "gguf", kind="f32")
+        export(folder, "gguf", type="f32")
     assert list((folder.parent / "exports/tiny").iterdir()) == []
 
 
@@ -113,16 +113,11 @@ def unverified(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("unverified")
-def test_the_python_api_accepts_the_cli_argument_names_and_their_older_aliases(folder: Path, tmp_path: Path) -> None:
+def test_the_python_api_accepts_the_cli_argument_names(folder: Path, tmp_path: Path) -> None:
     result = fairlead.RunResult(folder, {}, None, None)
-    new = fairlead.export(model=result, to="gguf", type="bf16", out=tmp_path / "new")
-    old = fairlead.export(run=str(folder), to="gguf", kind="bf16", out=str(tmp_path / "old"))
-    assert Path(new["file"]) == tmp_path / "new/tiny-BF16.gguf" and new["files"] == old["files"]
+    exported = fairlead.export(model=result, to="gguf", type="bf16", out=tmp_path / "new")
+    assert Path(exported["file"]) == tmp_path / "new/tiny-BF16.gguf"
     assert Path(fairlead.export(folder)["file"]) == Path("exports/tiny/tiny-F16.gguf")
-    with pytest.raises(ConfigError, match="got both type and its alias kind"):
-        fairlead.export(folder, type="f16", kind="f32")
-    with pytest.raises(ConfigError, match="needs a model"):
-        fairlead.export(to="gguf")
 
 
 def test_a_file_whose_decoding_was_never_checked_is_written_again(folder: Path) -> None:
@@ -167,9 +162,9 @@ def test_smaller_types_are_written_by_llama_quantize(
     tool.write_text('#!/bin/sh\ntest "$3" = Q4_K_M || { echo "unknown type $3"; exit 1; }\ncp "$1" "$2"\n')
     tool.chmod(tool.stat().st_mode | stat.S_IXUSR)
     monkeypatch.setenv("PATH", f"{tool.parent}{os.pathsep}{os.environ['PATH']}")
-    assert Path(export(folder, "gguf", kind="q4_k_m")["file"]).name == "tiny-Q4_K_M.gguf"
+    assert Path(export(folder, "gguf", type="q4_k_m")["file"]).name == "tiny-Q4_K_M.gguf"
     with pytest.raises(ModelError, match="llama-quantize cannot write q9: unknown type Q9"):
-        export(folder, "gguf", kind="q9")
+        export(folder, "gguf", type="q9")
 
 
 # --- Ollama ----------------------------------------------------------------------------------------------------------

@@ -1,10 +1,9 @@
-"""Tests of the diversity metrics, as GEM-metrics defines them, and of detecting phrases that become frequent."""
+"""Tests of the diversity metrics, as GEM-metrics defines them."""
 
 from __future__ import annotations
 
 import pytest
 
-from fairlead._compat.retired import find_growing_phrase
 from fairlead.results.diagnostics.diversity import measure_diversity
 
 
@@ -27,25 +26,3 @@ def test_msttr_is_the_mean_over_complete_100_word_segments_of_the_concatenated_t
 def test_short_texts_have_no_msttr_and_empty_texts_have_zero_diversity() -> None:
     assert "msttr_100" not in measure_diversity(["one two three"])
     assert measure_diversity(["", " "]) == {"distinct_1": 0.0, "distinct_2": 0.0, "unique_1": 0.0, "unique_2": 0.0}
-
-
-BEFORE = ["the fuse is loose, so the lamp flickers.", "look at the belt first; it may be worn."] * 20
-
-
-def test_a_symbol_that_becomes_frequent_is_reported_with_its_frequencies() -> None:
-    grown = find_growing_phrase(BEFORE, ["the fuse is loose ####"] * 40, factor=5, share=0.05)
-    assert grown is not None and grown.phrase == "#"
-    assert grown.now == pytest.approx(4 / 8)
-    assert grown.before == pytest.approx(1 / (20 * (10 + 11) + 1))
-
-
-def test_a_phrase_of_several_words_is_reported_as_a_whole() -> None:
-    grown = find_growing_phrase(BEFORE, [f"{text} thank you so much" for text in BEFORE], factor=5, share=0.05)
-    assert grown is not None and "thank you" in grown.phrase
-
-
-def test_phrases_that_were_already_frequent_or_are_still_rare_are_not_reported() -> None:
-    assert find_growing_phrase(BEFORE, BEFORE[::2], factor=5, share=0.05) is None
-    rare = [*BEFORE, "#"]
-    assert find_growing_phrase(BEFORE, rare, factor=5, share=0.05) is None
-    assert find_growing_phrase([], ["# #"] * 2, factor=5, share=0.05) is None  # No baseline counts as 1 of 1.

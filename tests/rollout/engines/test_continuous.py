@@ -11,7 +11,7 @@ from tests.tiny import build_tiny_base, build_tiny_tokenizer, check_sampler, ran
 from fairlead.config import AdapterSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
-from fairlead.rollout.engines import frozen_weights, generic, kv_cache, native, packed_linear, slot_decoder, slots
+from fairlead.rollout.engines import frozen_weights, kv_cache, native, packed_linear, slot_decoder, slots
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Sampling
 
@@ -161,8 +161,7 @@ def test_a_network_that_is_too_large_to_copy_is_fused_in_place(monkeypatch):
 
 @pytest.mark.sample("gpt2")
 @pytest.mark.parametrize("family", ["gemma2", "gpt2", "opt"])
-def test_the_check_runs_on_the_first_layers_and_restores_the_others(family, monkeypatch):
-    monkeypatch.setattr(generic, "CHECKED_LAYERS", 1)
+def test_the_check_leaves_all_layers_in_place(family):
     models = Models(build_prepared_base(family, torch.float64), ("policy",))
     names = list(models.state_dict())
     compare_with_fixed_batches(models, 1e-5)

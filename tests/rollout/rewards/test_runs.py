@@ -108,7 +108,7 @@ def test_the_memory_plan_counts_each_model_loaded_in_addition_to_the_policy(tmp_
 
 def test_a_pipeline_checks_reward_paths_but_does_not_treat_patterns_as_paths(tmp_path: Path) -> None:
     pattern = {"rule": "regex", "arguments": {"pattern": "./.*"}}
-    require_inputs({"ppo": {"reward": ["rule:length", pattern], "watch": {"again": pattern}}}, tmp_path)
+    require_inputs({"ppo": {"reward": ["rule:length", pattern], "eval_rewards": {"again": pattern}}}, tmp_path)
     with pytest.raises(DataError, match="nowhere"):
         require_inputs({"ppo": {"reward": [pattern, {"path": ["./nowhere", "./else"]}]}}, tmp_path)
 

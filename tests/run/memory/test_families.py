@@ -55,7 +55,7 @@ def test_the_estimate_for_a_model_that_cannot_be_traced_is_cautious(monkeypatch,
     break_traces(monkeypatch)
     estimated = plan(path, *settings, gpu=10**12)
     assert estimated.untraced and traced.step.bytes < estimated.step.bytes < 6 * traced.step.bytes
-    assert plan(path, gpu=traced.worst + 10**9).checkpointing
+    assert plan(path, gpu=traced.peak_bytes + 10**9).checkpointing
 
 
 def test_the_cache_follows_each_layers_kind_and_width():

@@ -35,7 +35,7 @@ def test_rows_are_limited_by_the_device_the_round_and_the_memory(device, room, n
 def test_a_larger_gpu_gets_more_rows_and_an_explicit_value_is_kept():
     small, large = (inspect("stack-llama/ppo", [AUTO], memory=size).plan for size in ("24GB", "80GB"))
     assert 1 < small.generation_batch_size < large.generation_batch_size
-    assert all(each.held + each.decoding.bytes <= each.free for each in (small, large))
+    assert all(each.static_bytes + each.decoding.bytes <= each.free for each in (small, large))
     explicit = inspect("stack-llama/ppo", ["ppo.generation_batch_size=5"], memory="80GB").plan
     assert explicit.generation_batch_size is None and explicit.decoding.rows == 5
 

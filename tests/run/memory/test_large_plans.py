@@ -36,9 +36,9 @@ def test_the_plan_counts_vllm_and_suggests_the_native_engine_where_it_does_not_f
         return inspect_recipe("grpo", [*SEVEN, "model.adapter=lora", "grpo.engine=vllm"], None, 0, True, False, size)[0]
 
     large, small = plan(40 * GB), plan(24 * GB)
-    assert large.others[VLLM] + large.awake_vllm > 2 * large.parameters + 4 * GB and large.worst <= large.free
-    assert large.worst < large.static_bytes + large.awake_vllm + large.step.bytes  # It sleeps during a step.
-    assert small.worst > small.free and small.trials[0].setting == "grpo.engine=native" and small.trials[-1].fits
+    assert large.others[VLLM] + large.awake_vllm > 2 * large.parameters + 4 * GB and large.peak_bytes <= large.free
+    assert large.peak_bytes < large.static_bytes + large.awake_vllm + large.step.bytes  # It sleeps during a step.
+    assert small.peak_bytes > small.free and small.trials[0].setting == "grpo.engine=native" and small.trials[-1].fits
 
 
 def test_every_recipe_that_reads_the_paired_stack_exchange_data_has_a_limit():

@@ -166,8 +166,8 @@ def test_the_plan_for_llama_2_7b_matches_the_published_figures() -> None:
     assert planned.parts[0].states["exp_avg"] == 2 * planned.parameters
 
 
-@pytest.mark.sample("gpt2-{bits: 4, double: false, type: fp4}")
-@pytest.mark.parametrize("bits", ["4bit", "8bit", "{bits: 4, double: false, type: fp4}"])
+@pytest.mark.sample("gpt2-{bits: 4, double_quant: false, type: fp4}")
+@pytest.mark.parametrize("bits", ["4bit", "8bit", "{bits: 4, double_quant: false, type: fp4}"])
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2"])
 def test_a_quantised_base_has_the_planned_size(tmp_path: Path, bits: str, architecture: str) -> None:
     pytest.importorskip("bitsandbytes")

@@ -10,6 +10,7 @@ import pytest
 
 from fairlead.results.diagnostics.rules.catalog import Rule
 from fairlead.results.tracking.run_directory import RunDirectory
+from fairlead.results.tracking.upgrade import upgrade_state
 from fairlead.run.monitoring.alarms import Alarms
 from fairlead.types import Progress
 
@@ -159,7 +160,7 @@ def test_an_older_checkpoint_without_the_last_metrics_can_be_loaded(tmp_path: Pa
     del state["last"]
     directory = _create_run_directory(tmp_path / "new")
     alarms = Alarms(directory, lambda _: None)
-    alarms.load_state_dict(state)
+    alarms.load_state_dict(upgrade_state({"alarms": state})["alarms"])
     _feed_metrics(alarms, [HEALTHY, HEALTHY | {"objective/scores": 1.1}], first=5)
     assert _read_alarms(directory) == [(6, "reward_jump")]
 
@@ -196,6 +197,7 @@ def test_a_released_checkpoint_keeps_its_raised_alarms_and_previous_values(tmp_p
     directory = _create_run_directory(tmp_path)
     alarms = Alarms(directory, print)
     beginning = {name: [value] * 3 for name, value in HEALTHY.items()}
-    alarms.load_state_dict({"raised": ["ratio"], "beginning": beginning, "last": HEALTHY, "round": 2})
+    stored = {"raised": ["ratio"], "beginning": beginning, "last": HEALTHY, "round": 2}
+    alarms.load_state_dict(upgrade_state({"alarms": stored})["alarms"])
     _feed_metrics(alarms, [HEALTHY | {"policy/ratio": 12.0, "objective/scores": 1.1}], first=5)
     assert _read_alarms(directory) == [(5, "reward_jump")]

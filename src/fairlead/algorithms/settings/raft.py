@@ -7,7 +7,6 @@ from typing import Any, ClassVar, cast
 
 from pydantic import Field, model_validator
 
-from fairlead._compat.settings import rename_section
 from fairlead.algorithms.settings.online import SamplingSettings, ShapingSettings
 from fairlead.algorithms.settings.tuning import ONLINE, Tuning
 from fairlead.rollout.settings import EpisodeSettings, SelectSettings
@@ -43,7 +42,7 @@ class Settings(EpisodeSettings, ShapingSettings, SamplingSettings, SelectSetting
     def _disable_early_stopping_with_teacher(cls, raw: Any) -> Any:
         if not isinstance(raw, dict):
             return raw
-        values = rename_section(cast(dict[str, Any], raw), cls.model_fields)
+        values = cast(dict[str, Any], raw)
         return {"early_stopping_rounds": None, **values} if values.get("teacher") else values
 
     @model_validator(mode="after")

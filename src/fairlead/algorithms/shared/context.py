@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Generic, Self
 from pydantic import BaseModel
 from typing_extensions import TypeVar
 
-from fairlead._compat.context import keep_released_fields
 from fairlead.algorithms.shared.heldout import HeldoutCollector, HeldoutRecorder
 from fairlead.algorithms.shared.online.score_hook import ScoreHook
 from fairlead.algorithms.shared.position import RunPosition
@@ -52,7 +51,6 @@ MIN_LORA_LEARNING_RATE = 5e-6
 """Learning rates below this suit full fine-tuning, but barely move an adapter."""
 
 
-@keep_released_fields
 @dataclass(frozen=True)
 class RunContext(Generic[S]):
     """The models, data and settings that an algorithm receives. ``S`` is the class of its settings.
@@ -88,8 +86,6 @@ class RunContext(Generic[S]):
     """
     probes_reward: bool = True
     """Whether to probe a reward model for weaknesses. A context that only evaluates a finished run does not."""
-    has_former_monitoring: bool = False
-    """Whether the run began before version 5 of `LOADER_VERSION`, and so keeps its split and its checkpoints."""
 
     # --- what an algorithm reports while it prepares its data ---
     counts: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
@@ -113,8 +109,6 @@ class RunContext(Generic[S]):
 
     _results: dict[object, Any] = field(default_factory=dict[object, Any], repr=False)
     """The cache of `once`."""
-    _assigned: dict[str, Any] = field(default_factory=dict[str, Any], repr=False)
-    """See `fairlead._compat.context`."""
 
     def __post_init__(self) -> None:
         # A copy of the context may render other held-out records.
@@ -222,7 +216,7 @@ class RunContext(Generic[S]):
 
         if split == "eval":
             ids: dict[str, int] = {}
-            openers = records if self.has_former_monitoring else find_openers(records)
+            openers = find_openers(records)
             keys = (prompt_key(openers[index]) for index, tree in zip(kept, trees, strict=True) for _ in tree.responses)
             self.heldout_prompt_ids[:] = [ids.setdefault(key, len(ids)) for key in keys]
         self.rendered_records[split] = transform(records.__getitem__, kept)

@@ -14,6 +14,7 @@ from fairlead.apps.pipeline.run import run_pipeline
 from fairlead.config.files import read_mapping
 from fairlead.errors import ConfigError, FairleadError, Interrupted, RunError
 from fairlead.results.tracking import ProgressLines, RunDirectory
+from fairlead.results.tracking.upgrade import upgrade_pipeline
 from fairlead.run.resolve import find_free_name
 from fairlead.utils import messages
 
@@ -31,7 +32,7 @@ def plan_alignment(settings: Mapping[str, Any]) -> dict[str, Any]:
     if RunDirectory(folder).recipe.is_file() and not file.is_file():
         raise RunError(f"{folder} contains another run", hint=f"set run.name={find_free_name(folder)}")
     if file.is_file() and list_trained_stages(folder):
-        stored = read_mapping(file)[0]
+        stored = upgrade_pipeline(read_mapping(file)[0])
         if stored.get("about", {}).get("settings") == settings:  # A later version might plan it differently.
             return stored
 

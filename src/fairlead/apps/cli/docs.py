@@ -11,7 +11,6 @@ from typing import Annotated
 import typer
 
 import fairlead
-from fairlead._compat.names import MOVED_PAGES
 from fairlead.apps.cli.output import AsJson, print_result
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.utils import messages
@@ -78,7 +77,6 @@ def find_name(given: str, names: list[str]) -> str:
     """Return the page that a name, a path or a link refers to. Raises ConfigError if there is none."""
     suffix = re.sub(r"^(\.{0,2}/|docs/)+", "", given).partition("#")[0].removesuffix(".md")
     matches = sorted((name for name in names if f"/{name}".endswith(f"/{suffix}")), key=len)
-    matches += [new for old, new in MOVED_PAGES.items() if f"/{old}".endswith(f"/{suffix}")]
     if matches:
         return min(matches, key=lambda name: name.startswith("benchmarks/"))  # A guide wins over its benchmark.
 

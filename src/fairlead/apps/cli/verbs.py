@@ -90,7 +90,7 @@ def train(
         return
     path, _ = locate_run(resolved)  # Mistakes are reported before the slow import of torch.
     require_packages(resolved.recipe)
-    if not (path / "manifest.json").is_file():  # A stored run reads its inputs by the rules of its own version.
+    if not (path / "manifest.json").is_file():  # A stored run may find its inputs elsewhere, or have a revision.
         require_local_inputs(resolved)
     import_trainer()
     from fairlead.run.train import run_stage
@@ -417,7 +417,6 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
 for _group, _commands in COMMANDS.items():
     for _name, _function in _commands.items():
         app.command(_name, rich_help_panel=_group)(_function)
-app.command("prove", hidden=True)(selftest)
 
 
 def _refuse_ranks() -> None:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from fairlead._compat import formerly
 from fairlead.apps.pipeline.spec import nest
 from fairlead.config.files import parse_yaml
 from fairlead.config.resolve import flatten
@@ -75,20 +74,6 @@ class Imported:
         return {"recipe": self.recipe, "notes": notes}
 
 
-@formerly(
-    settle="copy_or_default",
-    leave="note_unsupported",
-    wanted="note_required",
-    differs="note_difference",
-    mention="note_non_defaults",
-    number="take_number",
-    word="take_name",
-    entries="take_datasets",
-    weights="take_weights",
-    seen_number="peek_number",
-    under="peek_section",
-    fill="fill_defaults",
-)
 class RecipeDraft:
     """A recipe under construction.
 

@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fairlead.apps.pipeline.freshness import can_resume, describe_difference, hash_inputs, is_intact, is_unchanged
-from fairlead.apps.pipeline.markers import MARKER, read_json
+from fairlead.apps.pipeline.freshness import describe_stage, explain_change, explain_refusal, is_intact
+from fairlead.apps.pipeline.markers import MARKER, read_marker, read_upstream_markers
 from fairlead.apps.pipeline.spec import Pipeline
 from fairlead.apps.pipeline.task import Task
 from fairlead.errors import RunError
@@ -62,20 +62,17 @@ def _iter_inputs(task: Task) -> Iterator[tuple[str, str, Path]]:
 
 def refuse_replacing_stages(pipeline: Pipeline, tasks: Sequence[Task]) -> None:
     """Raise RunError if the folder has trained stages that these tasks would delete or leave behind."""
-    markers = {task.stage.name: {"output": None} | read_json(task.stage.folder / MARKER) for task in tasks}
     by_name = {task.stage.name: task for task in tasks}
 
     def explain_loss(name: str) -> str | None:
         if (task := by_name.get(name)) is None:
             return "it is not part of this run"
-        marker = markers[name]
-        has_same_inputs = is_unchanged(task, markers, marker, hash_inputs(task, markers))
-        if not marker["output"]:
-            if can_resume(task, has_same_inputs=has_same_inputs):
-                return None
-        elif has_same_inputs:
-            return None if is_intact(task.stage, marker) else "its model was changed after it had finished"
-        return (task.stage.verb == "train" and describe_difference(task)) or "something that it reads has changed"
+        marker = read_marker(task.stage.folder)
+        if task.stage.verb == "train" and not marker.get("output"):
+            return explain_refusal(task)
+        if change := explain_change(task, marker, describe_stage(task, read_upstream_markers(task.stage))):
+            return change
+        return None if is_intact(task.stage, marker) else "its model was changed after it had finished"
 
     reasons = {name: explain_loss(name) for name in list_trained_stages(pipeline.folder)}
     if lost := [f"{pipeline.folder / name} ({reason})" for name, reason in reasons.items() if reason]:

@@ -7,9 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.apps.pipeline.spec import PipelineStage
+from fairlead.results.tracking.upgrade import upgrade_marker
 
 MARKER = ".stage.json"
-"""The file in each stage's folder that records the hashes of its inputs and of its result."""
+"""The file in each stage's folder that records its settings, and the hashes of its inputs and of its result."""
+OMITTED = "omitted"
+"""The status, and the output, of a stage whose condition does not hold."""
 OMITTED_FILE = ".omitted.json"
 """The file in the pipeline's folder with the stages whose condition did not hold, and the reason for each."""
 
@@ -21,6 +24,17 @@ def read_json(path: Path) -> dict[str, Any]:
     except (OSError, ValueError):
         return {}
     return value if isinstance(value, dict) else {}
+
+
+def read_marker(folder: Path) -> dict[str, Any]:
+    """Return the marker of a stage, which is empty if the stage has not begun."""
+    return upgrade_marker(read_json(folder / MARKER))
+
+
+def read_upstream_markers(stage: PipelineStage) -> dict[str, dict[str, Any]]:
+    """Return the markers of the stages that ``stage`` reads, as the last run of the pipeline left them."""
+    omitted = read_omitted(stage.home)
+    return {name: {"output": OMITTED} if name in omitted else read_marker(stage.home / name) for name in stage.upstream}
 
 
 def read_omitted(home: Path) -> dict[str, str]:

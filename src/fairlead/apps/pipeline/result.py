@@ -10,7 +10,6 @@ import yaml
 
 from fairlead.apps.pipeline.markers import list_subject_runs, read_omitted
 from fairlead.apps.pipeline.spec import PipelineStage, read_pipeline
-from fairlead.config.files import read_mapping
 from fairlead.errors import FairleadError, Interrupted, RunError, describe_error
 from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
@@ -27,7 +26,7 @@ def publish_result(stage: PipelineStage) -> None:
     runs = list_subject_runs(stage)
     final = next((run for run in reversed(runs) if read_verdict(run).is_usable), runs[-1])
     chain = runs[: runs.index(final) + 1]
-    origin = read_mapping(RunDirectory(runs[0]).recipe)[0]["model"]["path"]
+    origin = RunDirectory(runs[0]).read_recipe()["model"]["path"]
 
     verdict, record = _judge_chain(chain, origin, stage.folder / ".comparison")
     verdict.warnings += _describe_failed_conditions(stage)
@@ -117,11 +116,11 @@ def _copy_run(source: RunDirectory, home: RunDirectory, origin: str | None) -> N
     if source.evaluation.is_dir():
         shutil.copytree(source.evaluation, home.evaluation)
 
-    recipe = read_mapping(source.recipe)[0]
+    recipe = source.read_recipe()
     recipe["run"] = {"name": home.path.name, "directory": str(home.path.parent)}
     recipe["model"]["path"] = origin or recipe["model"]["path"]  # `evaluate` and `compare` use it as the reference.
     home.write_text(home.recipe.name, yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
-    home.write_json(home.manifest.name, source.read_json(source.manifest.name) | {"name": home.path.name})
+    home.write_json(home.manifest.name, source.read_manifest() | {"name": home.path.name})
 
 
 def _link_model(source: RunDirectory, home: RunDirectory, verdict: Verdict) -> None:

@@ -14,25 +14,32 @@ from typing import Any
 
 import yaml
 
-from fairlead.apps.pipeline.freshness import can_resume, hash_inputs, hash_output, is_intact, is_unchanged
+from fairlead.apps.pipeline.freshness import can_resume, describe_stage, explain_change, hash_output, is_intact
 from fairlead.apps.pipeline.guards import refuse_replacing_inputs, refuse_replacing_stages
-from fairlead.apps.pipeline.markers import MARKER, OMITTED_FILE, list_subject_runs, read_json, read_omitted
+from fairlead.apps.pipeline.markers import (
+    MARKER,
+    OMITTED,
+    OMITTED_FILE,
+    list_subject_runs,
+    read_json,
+    read_marker,
+    read_omitted,
+)
 from fairlead.apps.pipeline.pinning import PinnedData, apply_overrides
 from fairlead.apps.pipeline.processes import WorkerPool, run_stages
 from fairlead.apps.pipeline.ranks import check_ranks, run_on_ranks
 from fairlead.apps.pipeline.spec import MAKES_FOLDER, WRITES_FILE, Pipeline, PipelineStage, read_pipeline
 from fairlead.apps.pipeline.steps import isolate_stage
+from fairlead.apps.pipeline.stored import announce_removed_values, complete_markers
 from fairlead.apps.pipeline.task import Task, prefix_errors, resolve_task
 from fairlead.errors import Interrupted, RunError
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.upgrade import MARKER_VERSION
 from fairlead.run.interventions.objective import preview_job, preview_objective
 from fairlead.run.preflight import require_packages
 from fairlead.utils import messages, system
 from fairlead.utils.files import move
 
-FORMAT_VERSION = 1
-OMITTED = "omitted"
-"""The status, and the output, of a stage whose condition does not hold."""
 _OMITTED_LOCK = threading.Lock()
 
 
@@ -60,9 +67,8 @@ def preview_objectives(
 
 def run_pipeline(
     source: str | Path | Mapping[str, Any],
-    overrides: Sequence[str] | Mapping[str, Any] = (),
-    *,
     settings: Sequence[str] | Mapping[str, Any] = (),
+    *,
     folder: Path | None = None,
     jobs: int = 1,
     ranks: int = 1,
@@ -72,16 +78,16 @@ def run_pipeline(
     """Run the stages of a pipeline that are not up to date, and return its summary.
 
     ``source`` is a file, the name of a built-in pipeline or a mapping. ``settings`` override its values, as in
-    `train`, and ``overrides`` is an alias for it. Up to ``jobs`` independent stages run concurrently. With
-    ``ranks``, each training stage runs in that many processes, one for each GPU. A stage whose inputs have changed is
-    run again, which replaces its result. With ``overwrite=False``, that is an error if it has a model or a checkpoint.
+    `train`. Up to ``jobs`` independent stages run concurrently. With ``ranks``, each training stage runs in that many
+    processes, one for each GPU. A stage whose inputs have changed is run again, which replaces its result. With
+    ``overwrite=False``, that is an error if it has a model or a checkpoint.
     ``folder`` replaces the location that the file gives, and ``say`` receives each progress message.
 
     All stages are validated before the first one starts. After a failure or an interruption, call the function again
     to resume. Raises a FairleadError whose message starts with the name of the stage that failed.
     """
     check_ranks(ranks, jobs)
-    pipeline = read_pipeline(source, settings or overrides, folder)
+    pipeline = read_pipeline(source, settings, folder)
     tasks = [resolve_task(stage) for stage in pipeline.stages]
     for task in tasks:
         if task.resolved is not None:
@@ -100,10 +106,12 @@ def run_pipeline(
         hint = "choose a different directory=..."
         raise RunError(f"cannot create {directory.path}: {error.strerror}", hint) from error
     with directory.lock():
+        complete_markers(directory, tasks)
         if not overwrite:
             refuse_replacing_stages(pipeline, tasks)
         for leftover in (*directory.path.glob(".*.removing"), *directory.path.glob("*/*/.*.removing")):
             shutil.rmtree(leftover, ignore_errors=True)
+        announce_removed_values(directory)
         directory.write_text("pipeline.yaml", yaml.safe_dump(pipeline.content, sort_keys=False, allow_unicode=True))
         return _Execution(pipeline, tasks, PinnedData(pipeline.folder, tasks), ranks, say).run(jobs)
 
@@ -174,9 +182,9 @@ class _Execution:
         """Run a stage unless it is up to date. Return its status (ran, continued or skipped) and its marker."""
         stage = task.stage
         run = RunDirectory(stage.folder)
-        inputs = hash_inputs(task, self.markers)
-        old_marker = read_json(stage.folder / MARKER)
-        unchanged = is_unchanged(task, self.markers, old_marker, inputs)
+        description = describe_stage(task, self.markers)
+        old_marker = read_marker(stage.folder)
+        unchanged = explain_change(task, old_marker, description) is None
         if unchanged and is_intact(stage, old_marker):
             log("unchanged, skipped")
             if stage.verb == "result" and "verdict" not in read_json(self.home.summary):  # The report reads it.
@@ -194,7 +202,7 @@ class _Execution:
         prefix = "resuming " if status == "continued" else "changed, rerunning " if old_marker and not unchanged else ""
         log(f"{prefix}{stage.verb} {_describe_subject(stage.subject)}")
 
-        marker = {"format_version": FORMAT_VERSION, "verb": stage.verb, "inputs": inputs, "output": None}
+        marker = {"format_version": MARKER_VERSION, **description, "output": None}
         if stage.verb not in MAKES_FOLDER:
             run.write_json(MARKER, marker)
         seconds = self._call(task, processes)

@@ -16,6 +16,7 @@ from fairlead.config.resolve import flatten
 from fairlead.data.prepare.download import is_url
 from fairlead.data.sources import get_format_suffix, require
 from fairlead.errors import ConfigError
+from fairlead.results.tracking.upgrade import is_stored_pipeline, upgrade_pipeline
 from fairlead.run.input_hashes import INPUTS
 
 COMMANDS = (
@@ -122,6 +123,8 @@ def read_pipeline(
     else:
         path = find_file(str(source), "pipeline")
         raw, lines = read_mapping(path)
+        if is_stored_pipeline(path):
+            raw = upgrade_pipeline(raw)
         source_name = str(path)
         default_name = path.stem
     specs = raw.get("stages")

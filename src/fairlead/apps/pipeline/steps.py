@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json
+from fairlead.apps.pipeline.shared_split import follow_earlier_split
 from fairlead.apps.pipeline.spec import BEGINNING, PipelineStage, nest, read_pipeline
 from fairlead.config.files import suggest
 from fairlead.config.resolve import ResolvedRecipe, load_recipe
@@ -185,8 +186,9 @@ def _pop_required(settings: dict[str, Any], key: str) -> Any:
 def _resolve(recipe: Any, settings: Mapping[str, Any]) -> ResolvedRecipe:
     """Resolve a stage's recipe, and check that it specifies data and a model."""
     from fairlead.algorithms import get_settings_class
-    from fairlead.run.resolve import add_adapter_if_quantised, list_example_task
+    from fairlead.run.resolve import add_adapter_if_quantised, list_example_task, upgrade_source
 
+    recipe = upgrade_source(recipe)
     # The model is not inspected here, because an earlier stage may not have produced it yet.
     resolved = load_recipe(recipe, add_adapter_if_quantised(recipe, settings), settings_of=get_settings_class)
     if resolved.recipe.common.agent and (example := list_example_task(resolved)):
@@ -220,6 +222,7 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
 
     run = RunDirectory(stage.folder)
     if read_json(run.summary).get("status") != "finished" or not run.model.is_dir():
+        resolved = follow_earlier_split(resolved, stage)
         run_stage(resolved, PythonInputs(later_stages=_list_later_stages(stage)), folder=run.path)
 
 

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from fairlead._compat.recipes import resolve_as_releases
 from fairlead.apps.pipeline.spec import PipelineStage, require_inputs
 from fairlead.apps.pipeline.steps import STAGE_RESOLVERS
 from fairlead.config.resolve import ResolvedRecipe
@@ -21,13 +20,6 @@ class Task:
     """The fully resolved settings."""
     call: Callable[[], Any]
     resolved: ResolvedRecipe | None = None
-
-    @property
-    def readings(self) -> list[dict[str, Any]]:
-        """The settings as each version resolves them. A stage that any version finished is not run again."""
-        if self.resolved is None:
-            return [self.settings]
-        return [self.settings | reading for reading in resolve_as_releases(self.resolved).values()]
 
 
 def resolve_task(stage: PipelineStage) -> Task:

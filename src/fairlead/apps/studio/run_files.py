@@ -12,6 +12,7 @@ from typing import Any
 from fairlead.config.files import parse_yaml
 from fairlead.errors import ConfigError
 from fairlead.results.diagnostics.runs import Row
+from fairlead.results.tracking.upgrade import rename_settings
 
 
 def read_json(path: Path) -> Row:
@@ -33,7 +34,7 @@ def read_recipe(run: Path) -> Row:
 @lru_cache(maxsize=1024)
 def _parse_recipe(text: str) -> Row:
     recipe: Any = parse_yaml(text, place="recipe.yaml")
-    return recipe if isinstance(recipe, dict) else {}
+    return rename_settings(recipe) if isinstance(recipe, dict) else {}
 
 
 def read_tail(path: Path, num_bytes: int) -> list[bytes]:

@@ -31,6 +31,7 @@ from fairlead.results.report.alarm_rows import get_alarm_details, get_alarm_titl
 from fairlead.results.report.page import format_setting
 from fairlead.results.report.samples import extract_prompts
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.upgrade import upgrade_metrics
 from fairlead.utils.sanitize import escape_control_characters
 
 _KEY_METRICS = {
@@ -313,7 +314,7 @@ def _subsample_metrics(path: Path) -> list[Row]:
     by_step: dict[int, Row] = {}
     for row in parse_rows([*lines, *content[-TAIL_BYTES:].split(b"\n")[-3:]]):
         if isinstance(row.get("step"), int):
-            by_step.setdefault(row["step"], {}).update(row)
+            by_step.setdefault(row["step"], {}).update(upgrade_metrics(row))
     return [by_step[step] for step in sorted(by_step)]
 
 

@@ -11,13 +11,13 @@ from typing import IO, Any
 import yaml
 from filelock import lock_descriptor
 
-from fairlead._compat.settings import rename_recursively
 from fairlead.apps.pipeline.spec import require_inputs
 from fairlead.apps.sweep.space import Space, read_space
 from fairlead.config.files import find_file, list_builtin_files, parse_override, read_mapping
 from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, set_value
 from fairlead.errors import ConfigError, RunError
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.upgrade import upgrade_plan, upgrade_recipe
 from fairlead.run.identity import find_changes, list_free_values
 from fairlead.run.input_hashes import Entry, identify_named_inputs, list_changed_inputs, list_edited_functions
 from fairlead.run.preflight import require_packages
@@ -161,12 +161,10 @@ def save_plan(plan: SweepPlan) -> None:
     inputs = identify_named_inputs(current["recipe"])
     with lock_sweep(plan.folder):
         if (plan.folder / "plan.json").is_file():
-            stored = directory.read_json("plan.json")
-            if not find_changes(stored.get("recipe", {}), plan.resolved):
-                current["recipe"] = stored["recipe"]
-            _check_unchanged(stored, json.loads(json.dumps(current)), plan.folder)
+            stored = upgrade_plan(directory.read_json("plan.json"))
+            _check_unchanged(stored, json.loads(json.dumps(current)), plan)
             _check_same_inputs(stored.get("inputs", {}), inputs, plan.folder)
-            _store_free_values(directory, list_free_values(stored["recipe"], plan.resolved))
+            _update_base(directory, list_free_values(stored["recipe"], plan.resolved))
             return
         unrelated = {path.name for path in plan.folder.iterdir() if path.name[0] != "."} - {"base.yaml", "trials"}
         if unrelated:
@@ -175,6 +173,7 @@ def save_plan(plan: SweepPlan) -> None:
                 "choose a different --out",
             )
         base, _ = read_mapping(find_file(plan.recipe))
+        base = upgrade_recipe(base)  # The file may be the recipe.yaml of a run.
         for key, value in map(parse_override, plan.settings):
             set_value(base, key, value)
         resolved = flatten(plan.resolved.as_dict())
@@ -184,7 +183,10 @@ def save_plan(plan: SweepPlan) -> None:
         if plan.resolved.recipe.model.adapter is not None:  # The adapter may have been inherited from model.path.
             set_value(base, "model.adapter", plan.resolved.recipe.model.adapter.model_dump(mode="json"))
         directory.write_text("base.yaml", yaml.safe_dump(base, sort_keys=False, allow_unicode=True))
-        directory.write_json("plan.json", {"format_version": FORMAT_VERSION, **current, "inputs": inputs})
+        directory.write_json(
+            "plan.json",
+            {"format_version": FORMAT_VERSION, **current, "chosen": plan.resolved.choices, "inputs": inputs},
+        )
 
 
 def _check_same_inputs(stored: Mapping[str, Entry], inputs: Mapping[str, Entry], folder: Path) -> None:
@@ -198,21 +200,31 @@ def _check_same_inputs(stored: Mapping[str, Entry], inputs: Mapping[str, Entry],
         messages.warn(f"warning: {name} was edited after the sweep began, so later trials use other code")
 
 
-def _store_free_values(directory: RunDirectory, values: Mapping[str, Any]) -> None:
-    if not values:
-        return
-    base, _ = read_mapping(directory.path / "base.yaml")
-    for key, value in values.items():
+def _update_base(directory: RunDirectory, free_values: Mapping[str, Any]) -> None:
+    """Write the recipe of the remaining trials in today's form, with the settings that may change on resuming."""
+    stored, _ = read_mapping(directory.path / "base.yaml")
+    base = upgrade_recipe(stored)
+    for key, value in free_values.items():
         set_value(base, key, value)
-    directory.write_text("base.yaml", yaml.safe_dump(base, sort_keys=False, allow_unicode=True))
+    if base != stored:
+        directory.write_text("base.yaml", yaml.safe_dump(base, sort_keys=False, allow_unicode=True))
 
 
-def _check_unchanged(stored: Mapping[str, Any], current: Mapping[str, Any], folder: Path) -> None:
-    old, new = (flatten(rename_recursively({name: plan.get(name) for name in current})) for plan in (stored, current))
+def _check_unchanged(stored: Mapping[str, Any], current: Mapping[str, Any], plan: SweepPlan) -> None:
+    old, new = (flatten({name: each.get(name) for name in ("space", "keys in order")}) for each in (stored, current))
     changeable = {f"space.{key}" for key in CHANGEABLE_ON_RESUME}
-    changed = [key for key in find_changed_keys(old, new) if key not in changeable]
+    changed = [
+        f"  recipe.{key}: {json.dumps(before)} before, {json.dumps(now)} now"
+        for key, before, now in find_changes(stored["recipe"], plan.resolved, stored)
+    ]
+    changed += [
+        f"  {key}: {_format_value(old, key)} before, {_format_value(new, key)} now"
+        for key in find_changed_keys(old, new)
+        if key not in changeable
+    ]
     if changed:
-        lines = [f"  {key}: {_format_value(old, key)} before, {_format_value(new, key)} now" for key in changed[:8]]
+        folder = plan.folder
+        lines = changed[:8]
         if len(changed) > 8:
             lines.append(f"  and {len(changed) - 8} more")
         raise RunError(

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fairlead._compat.settings import to_former_names
 from fairlead.apps.sweep.plan import SweepPlan, lock_sweep, make_plan, save_plan
 from fairlead.apps.sweep.show import format_parameters, write_page
 from fairlead.apps.sweep.trial import Trial
@@ -173,8 +172,6 @@ def _save_results(plan: SweepPlan, study: Study) -> dict[str, Any]:
         usable = [row for row in finished if read_verdict(plan.folder / row["run"]).is_usable]
         sign = 1 if space.direction == "maximize" else -1
         best = max(usable, key=lambda row: sign * row["value"], default=None)
-        # Version 1 of the file format also has these two settings under their former names.
-        former = to_former_names({"direction": space.direction, "aggregate": space.aggregate})
-        result = {**plan.as_dict(), **former, "best": best, "trials": rows}
+        result = {**plan.as_dict(), "best": best, "trials": rows}
         RunDirectory(plan.folder).write_json("sweep.json", result)
     return result

@@ -25,6 +25,7 @@ from optuna.trial import Trial as OptunaTrial
 from fairlead.apps.sweep.plan import SweepPlan, acquire_lock, lock_sweep
 from fairlead.apps.sweep.space import Parameter, Space
 from fairlead.data.splits import keyed_hash
+from fairlead.results.tracking.upgrade import rename_key
 
 STATES = {
     TrialState.RUNNING: "unfinished",
@@ -133,10 +134,11 @@ def _suggest_value(trial: OptunaTrial, key: str, parameter: Parameter) -> Any:
 
 
 def _decode_parameters(space: Space, trial: FrozenTrial) -> dict[str, Any]:
+    values = {rename_key(key): value for key, value in trial.params.items()}
     return {
-        key: json.loads(trial.params[key]) if parameter.choice is not None else trial.params[key]
+        key: json.loads(values[key]) if parameter.choice is not None else values[key]
         for key, parameter in space.space.items()
-        if key in trial.params
+        if key in values
     }
 
 

@@ -9,7 +9,6 @@ from itertools import groupby
 from statistics import fmean
 from typing import Any
 
-from fairlead._compat.reading import is_read_as_released
 from fairlead.data.formats.base import Data, Notes, WrittenResponses, is_list_of, parse_literal, to_snake_case
 from fairlead.data.formats.choices import VERDICTS, find_response_columns
 from fairlead.data.formats.scores import THUMB_FIELDS
@@ -61,7 +60,7 @@ def join_annotation_rows(rows: Iterator[Row]) -> Iterator[Row]:
     """Turn Label Studio's CSV and JSON-MIN, which have a row for each annotation, into its layout with one per task."""
 
     def find_task(row: Row) -> Any:
-        is_annotation = "annotation_id" in row.data and "annotator" in row.data and not is_read_as_released()
+        is_annotation = "annotation_id" in row.data and "annotator" in row.data
         return row.data.get("id") if is_annotation else None
 
     for task, group in groupby(rows, find_task):
@@ -90,7 +89,7 @@ def _read_label_studio(data: Data) -> _Task | Dropped | None:
         return Dropped("skipped by the annotator")
 
     task = _Task(dict(data["data"]))
-    for annotation in completed[:1] if is_read_as_released() else completed:
+    for annotation in completed:
         for result in annotation.get("result", ()):
             value = result.get("value", {})
             answer = next((value[key] for key in _STUDIO_VALUES if value.get(key) is not None), None)
@@ -121,7 +120,7 @@ def _read_argilla(data: Data) -> _Task | Dropped | None:
     if responses and not submitted:
         return Dropped("discarded by the annotator")
     by_question: dict[str, list[Data]] = {}
-    for response in submitted[:1] if is_read_as_released() else submitted:
+    for response in submitted:
         for question, answer in response.get("values", {}).items():
             by_question.setdefault(question, []).append(answer)
     return _build_argilla_task(data["fields"], by_question)
@@ -129,8 +128,6 @@ def _read_argilla(data: Data) -> _Task | Dropped | None:
 
 def _read_argilla_table(data: Data) -> _Task | Dropped | None:
     """Read a data set that Argilla has pushed to the Hub, which has a few columns for each question."""
-    if is_read_as_released():
-        return None
     by_question: dict[str, list[Data]] = {}
     for name in map(str, data):
         if name.endswith(".responses") and f"{name}.users" in data:
@@ -158,8 +155,7 @@ def _build_argilla_task(fields: Data, by_question: Mapping[str, Sequence[Data] |
         task.answers[question] = [each.get("value") for each in responses or () if _is_submitted(each)]
     if any(by_question.values()) and not any(task.answers.values()):
         return Dropped("discarded by the annotator")
-    if not is_read_as_released():
-        _convert_rankings(task)
+    _convert_rankings(task)
     return task
 
 
@@ -254,13 +250,13 @@ def _find_winner(ranks: Mapping[str, float]) -> str:
 def _name_comparison(task: _Task, targets: Mapping[str, str]) -> None:
     """Make the only comparison of a task its `choice`, and give the compared texts names that the formats know."""
     questions = [name for name in task.comparisons if to_snake_case(name) in targets] or list(task.comparisons)
-    if not questions or (len(questions) > 1 and not is_read_as_released()):
+    if len(questions) != 1:
         return
-    question = questions[-1]
+    question = questions[0]
     sides = task.comparisons[question]
 
     winners: dict[str, str] = {}
-    if len(sides) == 2 and set(sides) <= task.fields.keys() and not is_read_as_released():
+    if len(sides) == 2 and set(sides) <= task.fields.keys():
         names = list(sides)
         if not find_response_columns(tuple(targets.get(name, name) for name in map(to_snake_case, task.fields))):
             names = ["response_a", "response_b"]

@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from fairlead._compat.reading import is_read_as_released
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images import rows as images
@@ -100,7 +99,7 @@ class Format:
         if any(value is None for value in row.data.values()):
             row = replace(row, data={name: value for name, value in row.data.items() if value is not None})
         markers = [] if row.data.keys().isdisjoint(images.COLUMNS) else images.read_columns(row.data, row.place)
-        if markers and not is_read_as_released():
+        if markers:
             _refuse_unread_image_fields(row, markers)
         if markers and row.data.get("prompt") == "":  # The images are the whole prompt.
             row = replace(row, data={**row.data, "prompt": "".join(markers)})

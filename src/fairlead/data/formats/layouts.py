@@ -9,7 +9,6 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
-from fairlead._compat.reading import is_read_as_released
 from fairlead.data.formats.annotations import flatten_annotations
 from fairlead.data.formats.base import Data, Notes, find_field, is_list_of, parse_literal, to_snake_case
 from fairlead.data.sources import Dropped, Row
@@ -107,7 +106,7 @@ def _convert_chat_export(data: Data) -> Data | None:
 
 def _convert_image_paths(data: Data) -> Data | None:
     """Read a column of paths, unless the row has the images themselves."""
-    if is_read_as_released() or any(to_snake_case(name) in images.COLUMNS and data[name] is not None for name in data):
+    if any(to_snake_case(name) in images.COLUMNS and data[name] is not None for name in data):
         return None
     return {**data, "images": data[find_field(data, "|".join(name for name in images.PATH_COLUMNS if name in data))]}
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
-from fairlead._compat.reading import is_read_as_released
 from fairlead.data.formats.attributes import mean_scores, read_attributes
 from fairlead.data.formats.base import (
     Data,
@@ -177,7 +176,7 @@ def is_ranking(data: Data) -> bool:
     if not isinstance(items, list | tuple) or not items:
         return items == [] and name != "output"  # No response was sampled for this prompt.
     if isinstance(items[0], Mapping):
-        if name == "output" and not is_read_as_released() and _is_extraction(data, items):
+        if name == "output" and _is_extraction(data, items):
             return False
         return items[0].keys() & {*_ITEM_TEXT.split("|")} != set()
     return isinstance(items[0], str) and (name == "responses" or any(key in data for key in _SCORE_LISTS))
@@ -199,7 +198,7 @@ def parse_ranking(row: Row, notes: Notes) -> Parsed:
     Responses that only have per-attribute scores are ranked by their mean.
     """
     prompt = read_conversation(row, RANKING_PROMPTS, notes)
-    if isinstance(prompt, str) and prompt.isspace() and not is_read_as_released():
+    if isinstance(prompt, str) and prompt.isspace():
         return Dropped("empty prompt")
 
     name = find_field(row.data, RANKING_RESPONSES)
@@ -218,7 +217,7 @@ def parse_ranking(row: Row, notes: Notes) -> Parsed:
         notes["ranked by the mean of its attributes"] += 1
 
     # A list of missing scores belongs to a row that nobody has rated yet, so its order means nothing.
-    is_scored = any(score is not None for score in scores) or (key is not None and not is_read_as_released())
+    is_scored = any(score is not None for score in scores) or key is not None
     if texts and not is_scored:
         notes["responses without scores, the first is treated as the best"] += 1
     ranked: list[tuple[float, int]] = []

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
-from fairlead._compat.reading import is_read_as_released
 from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, find_field, parse_boolean_label
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
@@ -186,7 +185,7 @@ def _parse_message(row: Row, name: str, item: Any, notes: Notes) -> Message:
     if isinstance(fields.get("chat_template_kwargs"), dict):
         message["chat_template_kwargs"] = fields["chat_template_kwargs"]
     _apply_weight(place, fields, message, notes)
-    if len(fields) > 2 and not is_read_as_released():
+    if len(fields) > 2:
         _apply_attachments(place, fields, message, notes)
     return message
 

@@ -7,8 +7,6 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fairlead._compat.releases import ADDED_PREPARE_OPTIONS
-
 Say = Callable[[str], None]
 """A function that reports one line of progress."""
 
@@ -54,6 +52,10 @@ class Kind:
     """Whether the licence forbids commercial use, or there is no licence."""
 
 
+_OMITTED_DEFAULTS = {"prompt": "question"}
+"""A manifest leaves out these options, so that a folder is also up to date if it was prepared without them."""
+
+
 def serialize_options(options: Any) -> dict[str, Any]:
     """Return the options in the form that identifies a prepared folder."""
-    return dict(item for item in asdict(options).items() if item not in ADDED_PREPARE_OPTIONS.items())
+    return dict(item for item in asdict(options).items() if item not in _OMITTED_DEFAULTS.items())

@@ -48,6 +48,8 @@ class Counts:
     """A `ColumnUse` for each column that has content."""
     first_image: str = field(default="", compare=False)
     """The place of the first row that has an image."""
+    heldout_hashes: list[str] = field(default_factory=list[str], compare=False)
+    """The hashes of the prompts that a run has split off these rows."""
 
     def as_dict(self) -> dict[str, Any]:
         return {

@@ -36,13 +36,11 @@ DEFAULT_DIRECTORY = Path("exports")
 
 
 def export(
-    model: str | os.PathLike[str] | None = None,
+    model: str | os.PathLike[str],
     to: str = "gguf",
     *,
     type: str | None = None,
     out: str | os.PathLike[str] | None = None,
-    run: str | os.PathLike[str] | None = None,
-    kind: str | None = None,
 ) -> dict[str, Any]:
     """Write a policy as a GGUF file. Return the contents of export.json, plus the paths "folder" and "file".
 
@@ -54,21 +52,14 @@ def export(
         type: the data type of the weights: "f16" (the default), "f32", "bf16" or "q8_0". If `llama-quantize` is on the
             PATH, any of its types, such as "q4_k_m".
         out: the output folder, by default `exports/NAME`. It may contain other exports of the same model.
-        run: an alias of ``model``.
-        kind: an alias of ``type``.
 
     Raises:
         ConfigError: if an argument is invalid or the `gguf` extra is not installed.
         ModelError: if llama.cpp does not support the model or does not reproduce its outputs. No file is written.
         RunError: if ``out`` cannot be written or contains a different model.
     """
-    for name, value, alias, aliased in (("model", model, "run", run), ("type", type, "kind", kind)):
-        if value is not None and aliased is not None:
-            raise ConfigError(f"export() got both {name} and its alias {alias}", hint=f"pass only {name}")
-    if (model := run if model is None else model) is None:
-        raise ConfigError("export() needs a model", hint='for example, fairlead.export("runs/dpo")')
     path = os.fspath(model)
-    kind = (type or kind or "f16").lower()
+    kind = (type or "f16").lower()
     _check_request(path, to, kind)
     folder = get_merged_folder(path)
     run_folder = get_run_folder(Path(path))

@@ -171,7 +171,7 @@ def find_named_experts(model: Any, section: AdapterSection) -> list[str]:
 
 
 def exclude_expert_names(model: Any, section: AdapterSection) -> AdapterSection:
-    """Return the settings as version 0.3 read them, in which `target_modules` never referred to the experts."""
+    """Return settings in which `target_modules` does not refer to the fused experts."""
     spec = section.target_modules
     if isinstance(spec, str) or not count_fused_expert_parameters(model):
         return section

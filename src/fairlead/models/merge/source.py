@@ -19,6 +19,7 @@ from fairlead.models.loading.quantize import require_known_format
 from fairlead.models.loading.weights_hash import find_weights_folder, weights_sha256
 from fairlead.models.merge.deltas import Delta
 from fairlead.models.merge.verify import Quantisation
+from fairlead.results.tracking.upgrade import rename_settings
 
 FILES = ["*.json", "*.safetensors", "*.txt", "*.model", "*.jinja"]
 """The files to download from the Hub. The .bin files are downloaded only if there are no safetensors."""
@@ -132,5 +133,5 @@ def _read_training_quantisation(folder: Path, run: Path | None) -> Quantisation 
         manifest = folder.parent / "manifest.json"
         hardware = json.loads(manifest.read_text("utf-8"))["hardware"] if manifest.is_file() else {}
         dtype = hardware.get("dtype") or ("float32" if hardware.get("device", "cpu") == "cpu" else "bfloat16")
-    section = QuantizeSection.model_validate(settings)
+    section = QuantizeSection.model_validate(rename_settings(settings, "quantize"))
     return Quantisation(section.model_dump(mode="json"), section, getattr(torch, dtype))

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 import torch
 from torch import Tensor
 
-from fairlead._compat import formerly
 from fairlead.images.markers import has_image_ids
 from fairlead.models.fast import attention, experts, lora_layers, tiles
 from fairlead.models.fast.attention import build_attention_arguments
@@ -59,7 +58,6 @@ class _States:
         return _States(self.hidden[rows, columns], logits)
 
 
-@formerly(whole="gathered_weights")
 class Models(RoleNetworks):
     """Computes the outputs of the active role. `RoleNetworks` describes the arguments."""
 

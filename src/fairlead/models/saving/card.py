@@ -12,6 +12,7 @@ import yaml
 from fairlead.config.files import parse_yaml
 from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.wording import format_for_card
+from fairlead.results.tracking.upgrade import rename_settings
 
 README = "README.md"
 _MAX_STAGES = 20
@@ -38,7 +39,7 @@ def write_card(
     It uses whichever of recipe.yaml, manifest.json, summary.json and evaluation/metrics.json exist in ``run``.
     ``merged`` is the content of merge.json, if the model was merged. ``verdict`` replaces that of summary.json.
     """
-    recipe = _read(run, "recipe.yaml")
+    recipe = rename_settings(_read(run, "recipe.yaml"))
     manifest = _read(run, "manifest.json")
     evaluation = _read(run, "evaluation/metrics.json")
     summary = _read(run, "summary.json")

@@ -20,6 +20,7 @@ from fairlead.results.tracking.results import (
     identify_model,
     read_evaluated_model,
 )
+from fairlead.results.tracking.upgrade import rename_settings, upgrade_metrics
 
 Row = dict[str, Any]
 """One JSON object of a file."""
@@ -184,7 +185,7 @@ def read_run(path: Path) -> Run:
     return Run(
         name=str(manifest["name"]) if is_model and manifest.get("name") else path.resolve().name,
         path=path,
-        recipe=mapping("recipe.yaml", partial(parse_yaml, place="recipe.yaml"), is_optional=is_model),
+        recipe=rename_settings(mapping("recipe.yaml", partial(parse_yaml, place="recipe.yaml"), is_optional=is_model)),
         manifest=manifest,
         summary=mapping("summary.json", json.loads, is_optional=is_model),
         metrics=_merge_by_step(rows("metrics.jsonl", is_optional=is_model)),
@@ -316,7 +317,7 @@ def _merge_by_step(rows: list[Row]) -> list[Row]:
     for row in rows:
         step = finite(row.get("step"))
         if step is not None:
-            steps[step] = {**steps.get(step, {}), **row}
+            steps[step] = {**steps.get(step, {}), **upgrade_metrics(row)}
     return [steps[step] for step in sorted(steps)]
 
 

@@ -17,7 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
+import yaml
+
+from fairlead.config.files import read_mapping
 from fairlead.errors import RunError
+from fairlead.results.tracking import upgrade
 from fairlead.utils import files
 
 IN_MEMORY = "given in Python"
@@ -223,6 +227,54 @@ class RunDirectory:
         if not isinstance(value, dict):
             raise RunError(f"{path} is damaged: it is not a JSON object", hint)
         return value
+
+    def read_recipe(self) -> dict[str, Any]:
+        """Return the run's settings in today's form. Raises ``ConfigError`` if the file is damaged."""
+        return upgrade.upgrade_recipe(read_mapping(self.recipe)[0], self.read_calibration(), self._read_last_state())
+
+    def read_manifest(self) -> dict[str, Any]:
+        """Return the manifest in today's form. It is empty until the run is ready for its first step."""
+        if not self.manifest.is_file():
+            return {}
+        recipe = read_mapping(self.recipe)[0] if self.recipe.is_file() else {}
+        stored = self.read_json(self.manifest.name)
+        return upgrade.upgrade_manifest(stored, recipe, self.read_calibration(), self._read_last_state())
+
+    def read_calibration(self) -> dict[str, Any]:
+        """Return what each intervention has measured before the first step."""
+        if self.calibration.is_file():
+            return self.read_json(self.calibration.name)
+        if (self.path / upgrade.FORMER_CALIBRATION_FILE).is_file():
+            return upgrade.upgrade_calibration(self.read_json(upgrade.FORMER_CALIBRATION_FILE))
+        return {}
+
+    def _read_last_state(self) -> dict[str, Any]:
+        for file in sorted(self.checkpoints.glob("step-*/state.json"), reverse=True):
+            with suppress(RunError):  # Resuming reports a damaged checkpoint, and uses the previous one too.
+                return self.read_json(str(file.relative_to(self.path)))
+        return {}
+
+    def store_upgrade(self) -> None:
+        """Write the manifest and the recipe in today's form, and keep the originals. The caller must have the lock.
+
+        Checkpoints and rounds are converted only in memory, so that their checksums hold.
+        """
+        # The manifest comes first, because only the original recipe shows what the run continues without.
+        manifest = self.read_manifest()
+        if manifest and manifest != self.read_json(self.manifest.name):
+            self.keep_original(self.manifest)
+            self.write_json(self.manifest.name, manifest)
+
+        recipe = self.read_recipe()
+        if recipe != read_mapping(self.recipe)[0]:
+            self.keep_original(self.recipe)
+            self.write_text(self.recipe.name, yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
+
+    def keep_original(self, file: Path) -> None:
+        """Copy a file that is about to be converted, as `recipe.yaml` to `recipe.original.yaml`."""
+        original = file.with_suffix(f".original{file.suffix}")
+        if not original.exists():
+            self._replace(original.name, file.read_bytes())
 
     def read_jsonl(self, name: str) -> list[dict[str, Any]]:
         """Return the rows of a file, or none if it is missing. A last line that a crash left incomplete is skipped."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fairlead._compat.intervention_state import CALIBRATION_FILE, convert_calibration
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource
 from fairlead.config.interventions import InterventionList
@@ -95,15 +94,7 @@ class CalibrationFile:
     def __init__(self, stage: RunContext) -> None:
         self._stage = stage
         self._directory = RunDirectory(stage.folder)
-        self._stored: dict[str, Calibration] = stage.ranks.broadcast(self._read)
-
-    def _read(self) -> dict[str, Calibration]:
-        directory = self._directory
-        if directory.calibration.is_file():
-            return directory.read_json(directory.calibration.name)
-        if (directory.path / CALIBRATION_FILE).is_file():
-            return convert_calibration(directory.read_json(CALIBRATION_FILE))
-        return {}
+        self._stored: dict[str, Calibration] = stage.ranks.broadcast(self._directory.read_calibration)
 
     def calibrate(self, name: str, measure: Callable[[], Calibration]) -> Calibration:
         if name not in self._stored:

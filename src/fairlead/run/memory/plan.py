@@ -15,7 +15,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from fairlead._compat import formerly
 from fairlead.config import Recipe
 from fairlead.config.automatic import is_pending
 from fairlead.config.schema import DEFAULT_TOKENS
@@ -58,7 +57,6 @@ class SettingTrial:
     fits: bool
 
 
-@formerly(held="static_bytes", least="min_peak_bytes", worst="peak_bytes", most="fragmented_peak_bytes")
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The memory plan of a run. All sizes are in bytes."""
@@ -427,13 +425,6 @@ def _keep_fewer_activations(plan: Plan, models: Models, plan_step: Callable[[], 
             return replace(plan, offloading=True, adjusted={**plan.adjusted, "model.offload_activations": True})
         models.offloads_activations = False
     return plan
-
-
-def fitting_tokens(recipe: Recipe, algorithm: Algorithm[Any], build_models: BuildModels, **plan_kwargs: Any) -> int:
-    """Return the value that `train.micro_batch_tokens=auto` resolves to. Kept for backward compatibility."""
-    auto = recipe.train.model_copy(update={"micro_batch_tokens": "auto"})
-    plan = plan_run(recipe.model_copy(update={"train": auto}), algorithm, build_models, **plan_kwargs)
-    return plan.micro_batch_tokens
 
 
 def _fit_token_budget(plan: Plan, recipe: Recipe, plan_step: Callable[[int], Step]) -> int:

@@ -145,13 +145,11 @@ class Alarms:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        # Older checkpoints lack `active`, and have at most one value of each metric in `last`.
         history = self._history
         history.round_number = int(state["round"])
-        active = state.get("active") or {name: {name: 1} for name in state["raised"]}
-        history.active = {name: dict(causes) for name, causes in active.items()}
-        history.first = {name: _as_floats(values) for name, values in state["beginning"].items()}
-        history.recent = {name: _as_floats(values) for name, values in state.get("last", {}).items()}
+        history.active = {name: dict(causes) for name, causes in state["active"].items()}
+        history.first = {name: list(values) for name, values in state["beginning"].items()}
+        history.recent = {name: list(values) for name, values in state["last"].items()}
 
 
 def _is_handwritten(rewards: list[Any]) -> bool:
@@ -160,7 +158,3 @@ def _is_handwritten(rewards: list[Any]) -> bool:
 
 def _as_finding(message: str) -> Finding:
     return message if isinstance(message, Finding) else Finding(message)
-
-
-def _as_floats(values: float | Sequence[float]) -> list[float]:
-    return [float(value) for value in values] if isinstance(values, Sequence) else [float(values)]

@@ -37,8 +37,8 @@ def count_parts(recipe: Recipe) -> int:
 
 def has_compact_checkpoints(stage: RunContext) -> bool:
     chosen = stage.recipe.train.compact_checkpoints
-    if chosen is None:  # A run of an earlier version keeps the checkpoints that its settings promised.
-        return stage.ranks.is_sharded and not stage.models.is_peft and not stage.has_former_monitoring
+    if chosen is None:
+        return stage.ranks.is_sharded and not stage.models.is_peft
     return chosen
 
 

@@ -65,18 +65,10 @@ def attach_reference(
     read = source.read()
     # In full fine-tuning, the policy is its own reference, which is gone after the first step.
     if stage.models.is_peft and len(read) > MAX_PRECOMPUTED:
-        folders = _open_folders(stage, trees)
-        if not _is_precomputed(stage, folders):
-            reference = StepwiseReference(stage, source, trees, folders)
-            source.prepare = reference.load
-            return reference.get
+        reference = StepwiseReference(stage, source, trees, _open_folders(stage, trees))
+        source.prepare = reference.load
+        return reference.get
     return reference_logprobs(stage, trees, _list_trees(read, source.num_examples, len(trees))).__getitem__
-
-
-def _is_precomputed(stage: RunContext, folders: Sequence[Path]) -> bool:
-    """Return whether a run of version 0.3 has stored its values already."""
-    own = [folder for folder in folders if folder.parent == stage.folder / FOLDER_NAME]
-    return stage.ranks.broadcast(lambda: any((folder / _name_shard(0)).is_file() for folder in own))
 
 
 def _name_shard(first: int) -> str:
@@ -330,7 +322,6 @@ def _describe_numerics(stage: RunContext) -> dict[str, Any]:
     return {
         "version": __version__,
         "onednn": onednn.is_faster(),
-        "fused_lora": False,  # The keys of stored files include this former fast path.
         "matmul_precision": torch.get_float32_matmul_precision(),
         "packed": stage.packed,
         "dtype": model.dtype,

@@ -10,7 +10,6 @@ from itertools import chain
 
 import torch
 
-from fairlead._compat.context import prefer_assigned
 from fairlead.algorithms.settings.online import SamplingSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.sampling import RunSampler, has_exact_sampler
@@ -125,8 +124,7 @@ def evaluation(stage: RunContext[SamplingSettings]) -> Callable[[], dict[str, fl
             )
         results = local.gather(stage.ranks)
 
-        is_logging = prefer_assigned(stage, "is_logging", stage.heldout.is_logging)
-        if custom_prompts and is_logging and stage.ranks.is_main_process:
+        if custom_prompts and stage.heldout.is_logging and stage.ranks.is_main_process:
             _log_prompt_scores(stage, prompts, results, num_samples)
         columns = {"values": results.scores["score"], "length": results.lengths, "finished": results.finished}
         columns |= {"kl": results.kl} if results.kl else {}

@@ -1,0 +1,229 @@
+"""Everything that a release has stored opens, and its stopped runs continue from their own state."""
+
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from typer.testing import CliRunner
+
+import fairlead
+from fairlead.apps.cli.verbs import app
+from fairlead.apps.studio.runs import list_runs, read_details
+from fairlead.apps.sweep import sweep
+from fairlead.data.records import load_records
+from fairlead.errors import RunError, Terminated
+from fairlead.models.merge import merge
+from fairlead.results.tracking import RunDirectory, tree_sha256
+from fairlead.run.fork import fork, resume
+from fairlead.training.checkpoint import RunState
+from fairlead.types import Preference
+from tests.released.archives import COMMANDS, DATA, RELEASES, read_json, read_notices, read_released_losses, unpack
+from tests.released.resume import read_losses, stop_after_step
+
+WITH_PRESETS = ("7b97f86", "2a63dc1", "f1f64bb")
+"""The recipes of these releases had `train.safeguards=true`."""
+REMOVED = {"dpo": ["protected_endings"], "ppo": ["length_penalty", "preferred_imitation"], "raft": ["length_penalty"]}
+"""What that value applied to the stopped runs."""
+ALIGN = (
+    "align model.path=runs/sft data.path=pairs.jsonl sft=false method=ppo run.name=align-stopped "
+    "ppo.max_new_tokens=24 ppo.train.steps=400 ppo.train.save_every=5 data.max_length=128"
+)
+
+
+@pytest.fixture(params=RELEASES)
+def release(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(unpack(request.param, tmp_path))
+    return request.param
+
+
+@pytest.fixture
+def loaded(monkeypatch):
+    """Check the state of a run after it has loaded a checkpoint, and list the names of those checkpoints."""
+    load = RunState.load
+    names = []
+
+    def load_and_check(state, folder):
+        notice = load(state, folder)
+        for stem, tensors in (("model", state.parameters), ("optimizer", state.optimizer.tensors())):
+            stored = load_file(folder / f"{stem}.safetensors")
+            assert stored.keys() == tensors.keys()
+            assert all(torch.equal(tensor, tensors[name]) for name, tensor in stored.items())
+
+        # The source has the position in the data.
+        stored, position = read_json(folder / "state.json")["source"], state.parts["source"].state_dict()
+        assert stored["step"] == position["step"]
+        assert all(stored.get(name) == position.get(name) for name in ("round", "position", "rollout"))
+        names.append(folder.name)
+        return notice
+
+    monkeypatch.setattr(RunState, "load", load_and_check)
+    return names
+
+
+def find_last_checkpoint(run):
+    return max(path.name for path in (run / "checkpoints").iterdir())
+
+
+def assert_released_losses(release, name, run):
+    expected, logged = read_released_losses(release, name), read_losses(run)
+    assert logged.keys() >= expected.keys()
+    if release not in WITH_PRESETS or name in ("dpo", "pretrain"):  # The others have lost a term of their objective.
+        assert {step: logged[step] for step in expected} == pytest.approx(expected, rel=1e-3, abs=1e-5)
+
+
+@pytest.mark.sample("22ddf60-ppo", "64bf5cb-raft", "5a49e98-ppo", "7b97f86-dpo", "f1f64bb-ppo", "b662426-ppo")
+@pytest.mark.parametrize("name", ["dpo", "ppo", "raft", "pretrain"])
+def test_a_stopped_run_resumes_from_its_own_state_with_at_most_one_notice(release, name, loaded):
+    run = Path(f"runs/{name}-stopped")
+    checkpoint = find_last_checkpoint(run)
+    last_step = max(read_released_losses(release, name))
+    for step in (last_step - 1, last_step):
+        if not (run / "model").exists():  # Some of the RAFT runs end by themselves.
+            with stop_after_step(step), suppress(Terminated):
+                resume(run)
+
+    assert loaded[0] == checkpoint
+    assert_released_losses(release, name, run)
+    notices = read_notices(run)
+    if name == "pretrain" or release in ("22ddf60", "64bf5cb", "b662426"):
+        assert notices == []
+    else:
+        removed = ["kl_steering", *(REMOVED[name] if release in WITH_PRESETS else ())]
+        assert len(notices) == 1 and all(mechanism in notices[0] for mechanism in removed)
+
+
+@pytest.mark.sample("22ddf60-dpo", "64bf5cb-ppo", "2a63dc1-dpo", "b662426-raft")
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_original_command_resumes_its_run_and_another_one_is_refused(release, name):
+    with pytest.raises(RunError, match="seed was 0 and is now 1"):
+        fairlead.train(name, COMMANDS[name] | {"seed": 1})
+    with stop_after_step(max(read_released_losses(release, name))), suppress(Terminated):
+        fairlead.train(name, COMMANDS[name])
+    assert_released_losses(release, name, Path(f"runs/{name}-stopped"))
+
+
+@pytest.mark.sample("22ddf60-dpo", "f1f64bb-ppo")
+@pytest.mark.parametrize("name", ["dpo", "ppo", "raft", "pretrain"])
+def test_a_stopped_run_can_be_forked_without_being_changed(release, name, loaded):
+    run = Path(f"runs/{name}-stopped")
+    checkpoint, before = find_last_checkpoint(run), tree_sha256(run)
+    step = int(checkpoint.removeprefix("step-"))
+    with stop_after_step(step + 1), suppress(Terminated):
+        fork(run, [f"at={step}", "optim.learning_rate=1e-4", "run.name=child"])
+
+    assert loaded[0] == checkpoint and find_last_checkpoint(Path("runs/child")) > checkpoint
+    assert tree_sha256(run) == before
+    if release in WITH_PRESETS and name in REMOVED:
+        (notice,) = read_notices(Path("runs/child"))
+        assert REMOVED[name][0] in notice
+
+
+@pytest.mark.whole_runs
+@pytest.mark.parametrize("release", ["f1f64bb", "b662426"], indirect=True)
+def test_the_original_command_continues_align_without_training_a_finished_stage(release, loaded):
+    model = tree_sha256(Path("runs/align-stopped/reward/model"))
+    run = Path("runs/align-stopped/ppo")
+    with stop_after_step(max(read_released_losses(release, "align"))):
+        result = CliRunner().invoke(app, ALIGN.split())
+
+    assert loaded == ["step-000001"], (result.output, result.exception)
+    assert_released_losses(release, "align", run)
+    assert read_json("runs/align-stopped/summary.json")["stages"]["reward"]["status"] == "skipped"
+    assert tree_sha256(Path("runs/align-stopped/reward/model")) == model
+
+
+@pytest.mark.parametrize("release", ["b662426"], indirect=True)
+@pytest.mark.parametrize("num_writes", range(5))
+def test_a_run_with_presets_gets_one_notice_wherever_its_upgrade_is_killed(release, num_writes, loaded, monkeypatch):
+    run = RunDirectory(Path("runs/presets-stopped"))
+    originals = {file.with_suffix(f".original{file.suffix}"): file.read_bytes() for file in (run.recipe, run.manifest)}
+    recipe, manifest = run.read_recipe(), run.read_manifest()
+    replace, allowed = RunDirectory._replace, iter(range(num_writes))
+
+    def replace_until_killed(directory, *args):
+        next(allowed)
+        replace(directory, *args)
+
+    with monkeypatch.context() as patch, suppress(StopIteration):
+        patch.setattr(RunDirectory, "_replace", replace_until_killed)
+        run.store_upgrade()
+    assert (run.read_recipe(), run.read_manifest()) == (recipe, manifest)
+
+    with stop_after_step(12), pytest.raises(Terminated):
+        resume(run.path)
+    (notice,) = read_notices(run.path)
+    removed = ("length_penalty", "preferred_imitation", "earlier_weights", "scaled_update", "grpo.pace=heldout")
+    assert loaded == ["step-000011"] and all(name in notice for name in removed)
+    assert {file: file.read_bytes() for file in originals} == originals
+
+
+def test_a_second_upgrade_changes_nothing(release):
+    for run in (RunDirectory(file.parent) for file in list(Path("runs").rglob("recipe.yaml"))):
+        run.store_upgrade()
+        upgraded = tree_sha256(run.path)
+        run.store_upgrade()
+        assert tree_sha256(run.path) == upgraded
+
+
+def test_all_runs_appear_in_a_report_and_in_the_studio_without_being_changed(release):
+    runs = [file.parent for file in sorted(Path("runs").glob("*/recipe.yaml"))]
+    before = list(map(tree_sha256, runs))
+    page = fairlead.build_report(runs, "report.html").read_text("utf-8")
+    listed = {entry["name"] for entry in list_runs(Path("runs"))}
+    for run in runs:
+        assert run.name in page and run.name in listed
+        assert read_details(run)["curves"] or not read_losses(run)
+
+    if verdict := read_json("runs/sft/summary.json").get("verdict"):
+        assert verdict["result"] in page
+    assert list(map(tree_sha256, runs)) == before
+
+
+@pytest.mark.sample("22ddf60", "b662426")
+def test_a_finished_model_merges_to_the_weights_that_the_release_merged(release):
+    merge("runs/sft", Path("again"))
+    torch.testing.assert_close(load_file("again/model.safetensors"), load_file("merged/model.safetensors"))
+
+
+def test_a_finished_pipeline_is_skipped_until_a_setting_changes(release):
+    for source in ("chain.yaml", "chain.yaml", "runs/chain/pipeline.yaml"):
+        ((name, stage),) = fairlead.run_pipeline(source)["stages"].items()
+        assert stage["status"] == "skipped"
+    with pytest.raises(RunError, match=r"train\.steps"):
+        fairlead.run_pipeline("chain.yaml", {f"stages.{name}.train.steps": 1}, overwrite=False)
+
+
+@pytest.mark.sample("64bf5cb")
+def test_an_unfinished_stage_continues_with_its_own_settings(release):
+    (marker,) = Path("runs/chain").glob("*/.stage.json")
+    stage = RunDirectory(marker.parent)
+    optimizer = stage.read_recipe()["optim"]
+    stage.write_json(marker.name, read_json(marker) | {"output": None})
+    shutil.rmtree(stage.path / "model")
+
+    assert fairlead.run_pipeline("chain.yaml")["stages"][stage.path.name]["status"] == "continued"
+    assert stage.read_recipe()["optim"] == optimizer
+
+
+def test_a_finished_sweep_runs_no_new_trials(release):
+    settings = {"model.path": "runs/sft", "data.path": "pairs.jsonl", **DATA, "train.steps": 5}
+    settings |= {"tracking.console": "false"}
+    if release == "22ddf60":
+        settings = {"model.path": "runs/pretrain", "data.path": "pairs.jsonl", "data.max_length": 128}
+        settings |= {"data.eval_fraction": 0, "train.steps": 2, "train.batch_size": 4, "train.num_samples": 0}
+        space = Path("space.yaml")  # This is the user's own file, in which a former name is unknown.
+        space.write_text(space.read_text().replace("goal: min", "direction: minimize"))
+    arguments = [f"{key}={value}" for key, value in settings.items()]
+
+    trials = read_json("runs/dpo-sweep/sweep.json")["trials"]
+    assert sweep("dpo", "space.yaml", arguments)["trials"] == trials
+    with pytest.raises(RunError, match=r"recipe\.seed"):
+        sweep("dpo", "space.yaml", [*arguments, "seed=1"])
+
+
+@pytest.mark.parametrize("release", RELEASES[1:], indirect=True)
+def test_no_label_is_lost(release):
+    assert len(load_records("studio:runs/kitchen", Preference)[0]) == 11
