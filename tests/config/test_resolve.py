@@ -234,7 +234,10 @@ def test_an_invalid_value_is_reported_with_its_location_and_value(
     [
         ("data:\n  path: 3\n", {"data.path"}),
         ("data:\n  path: [a, 3]\n", {"data.path", "data.path.1"}),
-        ("model:\n  adapter: {target_modules: [q, 3]}\n", {"model.adapter.target_modules", "model.adapter.target_modules.1"}),
+        (
+            "model:\n  adapter: {target_modules: [q, 3]}\n",
+            {"model.adapter.target_modules", "model.adapter.target_modules.1"},
+        ),
         ("train:\n  save_every: 2.5\n", {"train.save_every"}),
         ("mine:\n  mixed: 1.5\n", {"mine.mixed"}),
         ("mine:\n  mixed: {depth: 0}\n", {"mine.mixed", "mine.mixed.depth"}),
