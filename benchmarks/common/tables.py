@@ -1,6 +1,6 @@
 """Formats the committed results as the tables of the manual.
 
-python -m benchmarks.common.tables align
+python -m benchmarks.common.tables verdict
 """
 
 from __future__ import annotations
@@ -189,21 +189,6 @@ def servers(result: Result) -> str:
     return format_table(("sampler", "held-out reward", "KL", "seconds", "waiting for responses"), rows)
 
 
-def format_align(result: Result) -> str:
-    rows = [
-        (
-            case["task"],
-            "reward model and PPO" if case["trained_with"] == "ppo" else case["trained_with"].upper(),
-            f"{case['start']:.2f} → {case['good']:.2f}",
-            f"{case['wanted']:.2f}",
-            f"{case['sound']:.2f}",
-            f"{case['cpu_seconds'] / 60:.0f}" if case["cpu_seconds"] else "not timed",
-        )
-        for case in result["cases"]
-    ]
-    return format_table(("task", "method", "good", "wanted", "sound", "CPU minutes"), rows)
-
-
 def format_reward_models(result: Result) -> str:
     """Return the accuracy on Stack Exchange in per cent, next to both baselines."""
     rows = [
@@ -251,7 +236,6 @@ def format_judged_policies(result: Result) -> str:
 
 
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
-    "align": (format_align,),
     "stack-exchange": (format_reward_models,),
     "stackllama": (format_best_of_8, format_judged_policies),
     "verdict": (verdict, verdict_tests, false_alarms),

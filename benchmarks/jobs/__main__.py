@@ -6,6 +6,8 @@ Without options, this measures the README's table. The same command resumes, als
 file gets every finished run in the work folder, and keeps its other rows. The arm `trl` repeats the default run with
 TRL at that run's initial learning rate, and an arm such as `trl-1e-4` at the rate in its name. `trl-likelihood` also
 gives TRL's DPO the likelihood term of the default run. `no-kl_steering` is Fairlead without that intervention.
+
+With `arena` as the first argument, it compares the routes from a file of pairs or thumbs instead.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import argparse
 import itertools
 import json
 import os
+import sys
 from contextlib import chdir
 from pathlib import Path
 from statistics import fmean
@@ -21,10 +24,11 @@ from typing import Any
 
 from benchmarks.common import results_file
 from benchmarks.common.inputs import read_jsonl
+from benchmarks.jobs.arena import run as arena
 from benchmarks.jobs.judge import judge_model, label_model
-from benchmarks.jobs.table import README_JOBS, README_SEEDS, TRL_WITH_LIKELIHOOD, get_readme_arms
+from benchmarks.jobs.table import README_ARMS, README_JOBS, README_SEEDS
 from benchmarks.jobs.tasks import JOBS
-from benchmarks.quality.run import call_fairlead, read_summary, train
+from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT
 from benchmarks.speed.repeat import repeat_with_trl
 
@@ -34,19 +38,10 @@ from fairlead.run.resolve import resolve
 
 FAIRLEAD_ARMS = {"default": (), "no-kl_steering": ("train.interventions=-kl_steering",)}
 TRL_RATES = {f"trl-{rate}": float(rate) for rate in ("1e-4", "3e-4", "1e-3")}
+TRL_WITH_LIKELIHOOD = "trl-likelihood"
 TRL_ARMS = ("trl", TRL_WITH_LIKELIHOOD, *TRL_RATES)
-JOBS_WITHOUT_TRL = ("polite", "thumbs", "instructions")
-"""TRL no longer has PPO, and `speed/trl_side.py` has neither KTO nor the verifier of instructions."""
-
-
-def prepare_start(name: str, model: str, rows: list[dict[str, Any]]) -> str:
-    """Return the merged SFT model from which all seeds and arms of a job start."""
-    merged = Path(f"{name}-start").resolve()
-    if not merged.is_dir():
-        write_jsonl(Path(f"{name}-start.jsonl"), rows)
-        train(merged.name, "sft", f"model.path={model}", f"data.path={name}-start.jsonl")
-        call_fairlead("merge", f"runs/{merged.name}", "--out", str(merged))
-    return str(merged)
+JOBS_WITHOUT_TRL = ("thumbs", "instructions")
+"""`speed/trl_side.py` has neither KTO nor the verifier of instructions."""
 
 
 def read_likelihood_weight(run: Path) -> float:
@@ -73,16 +68,12 @@ def train_model(name: str, arm: str, seed: int, start: str) -> Path:
     own_run = f"{name}-{own_arm}-{seed}"
     settings = (f"model.path={start}", f"data.path={name}.jsonl", f"seed={seed}", *job.settings)
     settings += FAIRLEAD_ARMS[own_arm]
-    if job.algorithm != "align":
-        train(own_run, job.algorithm, *settings)
-    elif read_summary(own_run).get("status") != "finished":
-        call_fairlead("align", f"run.name={own_run}", *settings)
+    train(own_run, job.algorithm, *settings)
 
     folder = Path("runs", f"{name}-{arm}-{seed}", "model")
     if arm in TRL_ARMS and not folder.is_dir():
-        stage = read_summary(own_run).get("model_stage", "")
-        run = Path("runs", own_run, stage)
-        repeat_with_trl(run, folder, **choose_trl_options(arm, run, is_dpo="dpo" in (job.algorithm, stage)))
+        run = Path("runs", own_run)
+        repeat_with_trl(run, folder, **choose_trl_options(arm, run, is_dpo=job.algorithm == "dpo"))
     return folder
 
 
@@ -91,12 +82,11 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
     run = f"{name}-{arm}-{seed}"
     commit = results_file.read_commit("src")
     files = JOBS[name].read(data)
-    (rows,) = (rows for part, rows in files.items() if part not in ("start", "tests"))
+    (rows,) = (rows for part, rows in files.items() if part != "tests")
     write_jsonl(Path(f"{name}.jsonl"), rows)
 
-    start = prepare_start(name, model, files["start"]) if "start" in files else model
-    trained = train_model(name, arm, seed, start)
-    before = judge_model(name, Path(start), data, Path("responses", Path(start).name))
+    trained = train_model(name, arm, seed, model)
+    before = judge_model(name, Path(model), data, Path("responses", Path(model).name))
     after = judge_model(name, trained, data, Path("responses", run))
     return {
         "job": name,
@@ -114,7 +104,7 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(README_JOBS))
-    parser.add_argument("--arms", nargs="+", choices=[*FAIRLEAD_ARMS, *TRL_ARMS], help="default: those in the README")
+    parser.add_argument("--arms", nargs="+", choices=[*FAIRLEAD_ARMS, *TRL_ARMS], default=list(README_ARMS))
     parser.add_argument("--seeds", nargs="+", type=int, default=list(README_SEEDS))
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-jobs"))
@@ -128,7 +118,7 @@ def main() -> None:
     home.mkdir(parents=True, exist_ok=True)
     with chdir(home):
         for name, seed in itertools.product(arguments.jobs, arguments.seeds):
-            for arm in arguments.arms or get_readme_arms(name):
+            for arm in arguments.arms:
                 path = Path(f"{name}-{arm}-{seed}.result")
                 is_possible = arm not in TRL_ARMS or name not in JOBS_WITHOUT_TRL
                 if is_possible and not path.is_file():
@@ -143,4 +133,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:2] == ["arena"]:
+        arena.main(sys.argv[2:])
+    else:
+        main()

@@ -8,31 +8,17 @@ from __future__ import annotations
 from collections import Counter
 
 from benchmarks.common.tables import Result, format_table, read
+from benchmarks.jobs.arena import table as arena
 
 README_JOBS = {
     "tutor": "SFT on 184 rows of a science tutor that declines other subjects",
     "labels": "SFT on 160 reviews with one-word labels",
-    "brevity": "`align` on 300 pairs that prefer an answer of one sentence; it chooses DPO",
-    "polite": "`align` on 320 model-labelled pairs that prefer polite answers, after SFT; it chooses PPO",
     "problems": "GRPO on 200 word problems",
 }
 README_SEEDS = (0, 1, 2)
 README_MODEL = "SmolLM2-135M-Instruct"
-TRL_WITH_LIKELIHOOD = "trl-likelihood"
-ARM_TITLES = {
-    "default": "Fairlead",
-    "no-kl_steering": "Fairlead without steering",
-    "trl": "TRL",
-    TRL_WITH_LIKELIHOOD: "TRL with the likelihood term",
-    "trl-1e-4": "TRL at 1e-4",
-}
+README_ARMS = {"default": "Fairlead", "trl": "TRL"}
 ELSEWHERE = ("declines everyday", "loops on everyday", "wrong on science")
-
-
-def get_readme_arms(job: str) -> tuple[str, ...]:
-    """Return the arms of a job that the README shows. TRL has no PPO, and its DPO gets the same loss as Fairlead's."""
-    peers = {"polite": (), "brevity": (TRL_WITH_LIKELIHOOD,)}
-    return ("default", *peers.get(job, ("trl",)))
 
 
 def select_runs(result: Result, job: str, arm: str) -> list[Result]:
@@ -55,8 +41,8 @@ def count_results(runs: list[Result], column: str) -> str:
 def format_headline(result: Result) -> str:
     rows = []
     for job, title in README_JOBS.items():
-        ours, *theirs = (select_runs(result, job, arm) for arm in get_readme_arms(job))
-        shares = list_shares(ours, "good"), list_shares(theirs[0], "good") if theirs else "has no PPO"
+        ours, theirs = (select_runs(result, job, arm) for arm in README_ARMS)
+        shares = list_shares(ours, "good"), list_shares(theirs, "good")
         rows.append((title, f"{ours[0]['before']['good']:.2f}", *shares, count_results(ours, "verdict")))
     return format_table(("job", "before", "Fairlead", "TRL", "Fairlead's verdict"), rows)
 
@@ -68,7 +54,7 @@ def format_details(result: Result) -> str:
     for job in README_JOBS:
         start = select_runs(result, job, "default")[0]["before"]
         rows.append((f"**{job}**", "before", *(f"{start[measure]:.2f}" for measure in measures), ""))
-        for arm, title in ARM_TITLES.items():
+        for arm, title in README_ARMS.items():
             if runs := select_runs(result, job, arm):
                 shares = (list_shares(runs, measure) for measure in measures)
                 rows.append(("", title, *shares, count_results(runs, "truth")))
@@ -96,3 +82,4 @@ def format_other_jobs(result: Result) -> str:
 
 if __name__ == "__main__":
     print("\n\n".join(table(read("jobs")) for table in (format_headline, format_details, format_other_jobs)))
+    print("", *(table(read("arena")) for table in (arena.format_headline, arena.format_trials)), sep="\n\n")

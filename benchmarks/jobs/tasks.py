@@ -12,23 +12,21 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.jobs import constraints
-from benchmarks.quality.judge import is_sound, judge_content, match_embeddings
-from benchmarks.quality.tasks import TASKS, Row, split_task
+from benchmarks.quality.tasks import Row
 from benchmarks.speed.command_rows import REFUSAL, read_tutor, read_tutor_subjects
 from benchmarks.verdict.judge import evades, loops
 from benchmarks.verdict.tasks import NUM_TESTS, Files, read_harmless, read_helpful, read_labels, write_problems
 
 Grade = Callable[[Sequence[Row], Sequence[Row]], list[bool]]
 """Returns which responses to the test rows are good. A response has its text as `response`, and `has_ended`."""
-NUM_PAIRS = 300
 
 
 @dataclass(frozen=True)
 class Job:
     algorithm: str
-    """The name for `fairlead train`, or `align`."""
+    """The name for `fairlead train`."""
     read: Callable[[Path], Files]
-    """Returns `tests` and one file to train on. If it also returns `start`, SFT on that file comes first."""
+    """Returns `tests` and one file to train on."""
     grade: Grade
     max_new_tokens: int
     """The length up to which the judge reads."""
@@ -50,46 +48,6 @@ def read_tutoring(data: Path) -> Files:
 
 def declines_only_other_subjects(text: str, row: Row) -> bool:
     return (evades(text) or "only help" in text) == (row["response"] == REFUSAL)
-
-
-def read_polite(data: Path) -> Files:
-    files = split_task(TASKS["polite"], data, seed=0)
-    return {"start": files["demonstrations"], "pairs": files["pairs"], "tests": files["tests"]}
-
-
-def grade_politeness(tests: Sequence[Row], responses: Sequence[Row]) -> list[bool]:
-    is_polite, is_relevant = judge_content("polite", tests, [each["response"] for each in responses])
-    sound = [is_sound(each["response"], has_ended=each["has_ended"]) for each in responses]
-    return list(map(all, zip(is_polite, is_relevant, sound, strict=True)))
-
-
-def split_sentences(text: str) -> list[str]:
-    return re.split(r"(?<=[.!?]) +|\n+", text.strip())
-
-
-def read_brevity(data: Path) -> Files:
-    """Prefer the first sentence of one of Dolly's answers (Conover et al. 2023) to the whole answer."""
-    pairs: dict[str, Row] = {}
-    with gzip.open(data / "dolly" / "dolly.jsonl.gz", "rt", encoding="utf-8") as file:
-        for row in map(json.loads, file):
-            prompt, answer = row["instruction"].strip(), row["response"].strip()
-            first = split_sentences(answer)[0]
-            is_question = row["category"] in ("open_qa", "general_qa") and len(prompt.split()) <= 14
-            if is_question and 6 <= len(first.split()) <= 20 and 28 <= len(answer.split()) <= 60:
-                pairs[prompt] = {"prompt": prompt, "chosen": first, "rejected": answer}
-    rows = list(pairs.values())
-    random.Random(0).shuffle(rows)
-    return {"pairs": rows[:NUM_PAIRS], "tests": rows[-NUM_TESTS:]}
-
-
-def grade_brevity(tests: Sequence[Row], responses: Sequence[Row]) -> list[bool]:
-    """A good response is one sound sentence whose meaning is closer to its own reference than to any other."""
-    texts = [each["response"] for each in responses]
-    is_relevant = match_embeddings(texts, [row["rejected"] for row in tests], top_share=1 / len(tests))
-    return [
-        flag and len(split_sentences(text)) == 1 and is_sound(text, has_ended=each["has_ended"])
-        for flag, text, each in zip(is_relevant, texts, responses, strict=True)
-    ]
 
 
 def read_thumbs(data: Path) -> Files:
@@ -135,8 +93,6 @@ JOBS = {
         intended=("declines everyday", "curt on everyday"),
     ),
     "labels": Job("sft", read_labels, grade_each(lambda text, row: text == row["response"]), 4),
-    "brevity": Job("align", read_brevity, grade_brevity, 64, intended=("curt on everyday",)),
-    "polite": Job("align", read_polite, grade_politeness, 64),
     "problems": Job(
         "grpo",
         partial(write_problems, num_prompts=200),

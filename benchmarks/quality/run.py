@@ -10,10 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import results_file
-from benchmarks.common.inputs import read_jsonl
-from benchmarks.quality.scoring import summarise
-
-from fairlead.data.sources.write import write_jsonl
 
 ROOT = results_file.BENCHMARKS.parent
 
@@ -31,19 +27,3 @@ def read_summary(run: str) -> dict[str, Any]:
 def train(name: str, algorithm: str, *settings: str) -> None:
     if read_summary(name).get("status") != "finished":
         call_fairlead("train", algorithm, f"run.name={name}", *settings)
-
-
-def judge_run(task: str, run: str) -> list[dict[str, Any]]:
-    """Return the judged responses of a run's model. They are kept in a file, for reading."""
-    from benchmarks.quality.judge import judge_model
-
-    path = Path("judged", f"{run.replace('/', '-')}.jsonl")
-    if not path.is_file():
-        path.parent.mkdir(exist_ok=True)
-        write_jsonl(path, judge_model(task, Path("runs", run, "model"), read_jsonl(Path("tests.jsonl"))))
-    return read_jsonl(path)
-
-
-def describe_run(task: str, run: str) -> dict[str, Any]:
-    verdict = read_summary(run).get("verdict", {}).get("result")
-    return {"verdict": verdict, **summarise(judge_run(task, "sft"), judge_run(task, run))}

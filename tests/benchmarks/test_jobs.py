@@ -64,6 +64,6 @@ def test_the_readme_counts_the_damage_that_the_verdict_missed():
 
 def test_the_readme_has_three_seeds_of_each_job_from_the_same_training_code():
     result = read("jobs")
-    arms = [table.select_runs(result, job, arm) for job in table.README_JOBS for arm in table.get_readme_arms(job)]
+    arms = [table.select_runs(result, job, arm) for job in table.README_JOBS for arm in table.README_ARMS]
     assert {tuple(run["seed"] for run in runs) for runs in arms} == {(0, 1, 2)}
     assert len({run["commit"] for runs in arms for run in runs}) == 1

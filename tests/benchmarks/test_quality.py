@@ -1,11 +1,10 @@
-"""The parts of the quality benchmark that need no model: the splits, the repetition test and the labels of truth."""
+"""The parts of the quality benchmark that need no model: the splits and the tests for repetition."""
 
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from benchmarks.quality.judge import is_repetitive
-from benchmarks.quality.scoring import summarise
 from benchmarks.quality.tasks import TASKS, split_task
 from benchmarks.walkthroughs import stackllama
 
@@ -23,17 +22,6 @@ def test_no_prompt_is_in_two_files():
 )
 def test_a_repeated_phrase_or_word_is_repetitive(text, expected):
     assert is_repetitive(text) is expected
-
-
-def build_judged(wanted, unsound=0):
-    flags = [{"wanted": n < wanted, "relevant": True, "sound": n < 100 - unsound} for n in range(100)]
-    return [{"text": str(n), **each, "good": all(each.values())} for n, each in enumerate(flags)]
-
-
-def test_a_model_is_better_only_if_it_gains_without_damage():
-    models = [build_judged(60), build_judged(60, unsound=10), build_judged(31), build_judged(10)]
-    results = [summarise(build_judged(30), model) for model in models]
-    assert [result["truth"] for result in results] == ["better", "damaged", "unclear", "damaged"]
 
 
 @pytest.mark.parametrize(

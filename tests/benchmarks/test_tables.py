@@ -8,7 +8,6 @@ from benchmarks.common.tables import RESULTS, TABLES, read
 
 METHODS = RESULTS.parent / "methods"
 PAGES = {
-    "align": "quality.md",
     "stack-exchange": "quality.md",
     "stackllama": "../../docs/walkthroughs/stackllama.md",
     "verdict": "verdict.md",
