@@ -10,9 +10,9 @@ from tests.models.tiny_gguf import write_tiny_gguf
 
 from fairlead.apps.pipeline import run_pipeline
 from fairlead.data.sources import read_rows
-from fairlead.demo.chat import QUESTIONS, right, run_chat, run_rlhf, show
-from fairlead.demo.tones import is_friendly, is_rude, write_data
+from fairlead.demo.chat import QUESTIONS, is_friendly, right, run_chat, run_rlhf, show
 
+PAIRS = Path(__file__).parents[2] / "docs" / "guides" / "first-model-pairs.csv"
 SMALL = {
     **{"stages.sft.train.steps": 1, "stages.sft.train.batch_size": 2},
     **{"stages.grpo.train.steps": 1, "stages.grpo.train.batch_size": 2},
@@ -63,25 +63,21 @@ def test_the_examples_satisfy_both_rewards_and_no_question_is_repeated():
 @pytest.mark.timeout(3600)
 def test_a_real_chat_model_learns_the_preferred_tone_without_an_alarm(tmp_path: Path):
     out = tmp_path / "rlhf"
-    models = run_rlhf(out)["models"]
-    before, after = (models[name]["metrics"] for name in ("sft", "grpo"))
-    assert after["friendly"]["low"] > before["friendly"]["high"] and after["rude"]["mean"] < 0.05
-    assert after["right"]["mean"] >= before["right"]["low"]
-    for stage in ("sft", "reward", "grpo"):
-        assert json.loads((out / stage / "summary.json").read_text())["verdict"]["result"] == "improved"
-        assert not (out / stage / "alarms.jsonl").exists()
-
-
-def test_the_demonstrations_mix_the_tones_and_every_pair_prefers_the_friendly_one(tmp_path):
-    write_data(QUESTIONS, tmp_path)
-    examples, pairs = ([row.data for row in read_rows(tmp_path / f"{name}.jsonl")] for name in ("sft", "pairs"))
-    responses, chosen, rejected = (
-        [row[key] for row in rows] for rows, key in ((examples, "response"), (pairs, "chosen"), (pairs, "rejected"))
+    assert run_rlhf(out, PAIRS)["verdict"]["result"] == "improved"
+    before, after = (
+        json.loads((out / "evaluation" / name).read_bytes())["metrics"] for name in ("reference.json", "metrics.json")
     )
-    assert (sum(is_friendly(responses)), sum(is_rude(responses)), len(responses)) == (8, 8, 24)
-    assert (sum(is_friendly(chosen)), sum(is_friendly(rejected)), sum(is_rude(rejected))) == (24, 0, 12)
-    validation = {row.data["prompt"] for row in read_rows(tmp_path / "validation_pairs.jsonl")}
-    assert len(validation) == 12 and validation.isdisjoint(row["prompt"] for row in examples)
+    assert after["friendly"]["low"] > 0.8 and before["friendly"]["mean"] == 0
+    assert after["right"]["mean"] >= before["right"]["low"]
+    assert not list(out.rglob("alarms.jsonl"))
+
+
+def test_every_pair_prefers_the_friendly_tone_and_none_has_a_test_question():
+    pairs = [row.data for row in read_rows(PAIRS)]
+    chosen, rejected = ([row[key] for row in pairs] for key in ("chosen", "rejected"))
+    assert (sum(is_friendly(chosen)), sum(is_friendly(rejected))) == (48, 0)
+    questions = {row.data["prompt"] for row in read_rows(QUESTIONS / "heldout_prompts.jsonl")}
+    assert questions.isdisjoint(row["question"] for row in pairs)
 
 
 @pytest.mark.slow

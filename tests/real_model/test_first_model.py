@@ -10,8 +10,7 @@ import pytest
 from tests.examples.notebooks import run_notebook
 
 import fairlead
-from fairlead.demo.chat import QUESTIONS, right
-from fairlead.demo.tones import is_friendly
+from fairlead.demo.chat import QUESTIONS, is_friendly, right
 
 
 @pytest.mark.slow

@@ -13,38 +13,22 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fairlead.errors import RunError
 from fairlead.utils import messages, system
 
 QUESTIONS = Path(__file__).with_name("questions")
 """The folder with 64 training questions and their answers, and 64 held-out questions. A model wrote all of them."""
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
-FINAL_RUN = "grpo"
-"""The pipeline's last run."""
+FRIENDLY = "Great question!"
+"""The opening of the chosen responses in the manual's pairs."""
 NUM_EXAMPLES = 6
 """The number of questions whose responses are printed."""
 METRIC_LABELS = {
     "friendly": "fraction with a friendly opening",
-    "rude": "fraction with a rude remark",
     "short": "fraction answered in one short sentence",
     "right": "fraction with a correct keyword",
     "length": "tokens per response (at most 64)",
 }
-SHORT_RUN: dict[str, Any] = {
-    "stages.sft.train.num_samples": 3,
-    "stages.sft.train.sample_every": 18,  # This shows responses before and after the first stage.
-    # That stage teaches rudeness on purpose, so it does not look for damage.
-    "stages.sft.train.check_prompts": 0,
-    "stages.sft.train.retention": False,
-    "stages.grpo.model.adapter": "lora",
-    "stages.grpo.grpo.max_new_tokens": 40,
-    "stages.grpo.train.num_samples": 0,
-    "stages.grpo.train.steps": 4,
-    "stages.grpo.optim.kl_budget": 4,  # The automatic budget of so short a run would be spent in its first round.
-}
-"""These settings shorten the demo to a few minutes on a CPU."""
-_SFT_PREFIX = "stages.sft."
 
 
 def right(outputs: Sequence[str], answer: Sequence[Sequence[str]]) -> list[float]:
@@ -53,6 +37,10 @@ def right(outputs: Sequence[str], answer: Sequence[Sequence[str]]) -> list[float
         float(any(word.lower() in output.lower() for word in words))
         for output, words in zip(outputs, answer, strict=True)
     ]
+
+
+def is_friendly(outputs: Sequence[str]) -> list[float]:
+    return [float(output.startswith(FRIENDLY)) for output in outputs]
 
 
 def run_chat(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
@@ -68,59 +56,27 @@ def run_chat(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
     return run_pipeline("demo-chat", {"name": out.name, "directory": str(out.parent), "seed": seed, **values})
 
 
-@messages.hide_repetitions()
-def run_rlhf(out: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
-    """Run SFT and then `align` in ``out``, and return the summary. The data are written next to ``out``."""
-    from fairlead.apps.align.run import plan_alignment, run_plan
-    from fairlead.apps.align.show import format_plan
-    from fairlead.config.files import find_file, read_mapping
-    from fairlead.demo.tones import write_data
-    from fairlead.results.diagnostics.wording import format_verdict
+def run_rlhf(out: Path, pairs: Path, *, model: str = MODEL, seed: int = 0) -> dict[str, Any]:
+    """Run `align` in ``out`` with only paths set, test its model on new questions, and return the run's summary."""
+    from fairlead.apps.align.api import align
+    from fairlead.evaluation import evaluate
+
+    # The run refers to its file, so that must stay where it is when Fairlead is upgraded.
+    data = out.with_name(f"{out.name}-pairs.csv")
+    data.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copyfile(pairs, data)
 
     messages.log(
-        "This demo runs RLHF on a small chat model. SFT first teaches it 24 short\n"
-        "answers, of which a third are friendly and a third are rude. `fairlead align`\n"
-        "then learns from 24 script-labelled pairs which tone is preferred, and trains\n"
-        "the model towards it. The result is tested on 64 new questions.\n"
+        "This demo teaches a small chat model a friendly tone from 48 script-labelled pairs. It runs\n"
+        f"  fairlead align {system.quote(f'model.path={model}')} {system.quote(f'data.path={data}')}\n"
+        "and then tests the result on 64 new questions.\n"
     )
-    data = out.with_name(f"{out.name}-data")
-    write_data(QUESTIONS, data)
+    result = align({"run.directory": str(out.parent), "run.name": out.name, "seed": seed}, model=model, data=data)
 
-    start = _teach_mixed_tones(out, data, model, seed)
-    paths = {"data.path": str(data / "pairs.jsonl"), "data.eval_path": str(data / "validation_pairs.jsonl")}
-    location = {"run.directory": str(out.parent), "run.name": out.name}
-    settings = {key: value for key, value in SHORT_RUN.items() if not key.startswith(_SFT_PREFIX)}
-    plan = plan_alignment(
-        {"model.path": str(start), **paths, **location, "seed": seed, "method": FINAL_RUN, **settings}
-    )
-    messages.log(f"\n{format_plan(plan)}\n")
-
-    # The plan is an ordinary pipeline, so the demo can add its own test before the result.
-    test = read_mapping(find_file("demo-rlhf", "pipeline"))[0]["stages"]["evaluation"]
-    ending = {name: plan["stages"].pop(name) for name in ("result", "report")}
-    plan["stages"] |= {"test": test | {"reference": "beginning", "seed": seed}, **ending}
-    summary = run_plan(plan | {"data": str(data)})
-    messages.log(f"\n{format_verdict(summary['verdict'])}\n")
-    return summary
-
-
-def _teach_mixed_tones(out: Path, data: Path, model: str, seed: int) -> Path:
-    """Train the model that the demo aligns, unless it exists."""
-    from fairlead.results.diagnostics.outcome import read_verdict
-    from fairlead.run.resolve import match_stored_recipe, resolve
-    from fairlead.run.train import run_stage
-
-    paths = {"model.path": model, "data.path": str(data / "sft.jsonl"), "run.directory": str(out)}
-    settings = {key.removeprefix(_SFT_PREFIX): value for key, value in SHORT_RUN.items() if key.startswith(_SFT_PREFIX)}
-    resolved = resolve("sft", paths | settings | {"data.eval_path": str(data / "validation_sft.jsonl"), "seed": seed})
-    folder = out / "sft"
-    try:
-        match_stored_recipe(folder, resolved)
-    except RunError as error:
-        raise RunError(error.message, hint="choose another folder with --out") from error
-    if read_verdict(folder).result is None:
-        run_stage(resolved)
-    return folder
+    questions = QUESTIONS / "heldout_prompts.jsonl"
+    scores = {"friendly": is_friendly, "right": right}
+    evaluate(out, reference=model, prompts=questions, scores=scores, max_new_tokens=64, temperature=0.5, seed=seed)
+    return result.summary
 
 
 def show(out: Path) -> None:
@@ -132,7 +88,8 @@ def show(out: Path) -> None:
     from fairlead.results.diagnostics.runs import read_run
     from fairlead.results.diagnostics.statistics import estimate_change
 
-    after = read_run(out / FINAL_RUN)
+    final = out if (out / "model").is_dir() else out / "grpo"
+    after = read_run(final)
     assert after.before is not None
     pairs = list(zip(after.before.responses, after.responses, strict=True))
     examples = Table("question", "before", "after", show_lines=True)
@@ -153,7 +110,6 @@ def show(out: Path) -> None:
         if shutil.which("fairlead")
         else system.quote(os.path.relpath(Path(sys.executable).with_name("fairlead")))
     )
-    final = out if (out / "model").is_dir() else out / FINAL_RUN
     print(f"\nThe report is in {out / 'report.html'}. Next, you can:")
     print(f"  chat with the model:  {program} chat {system.quote(str(final))}")
     print(f"  open the studio:      {program} studio {system.quote(str(out.parent))}")

@@ -15,7 +15,6 @@ data:
 optim:
   learning_rate: auto
   timing: exclusive
-  kl_budget: auto
   warmup_ratio: 0.1
 train:
   steps: auto

@@ -20,6 +20,7 @@ from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run.data import PythonInputs, load_splits
 from fairlead.run.defaults import choose_settings
 from fairlead.types import Prompt, Text
+from fairlead.utils.messages import RoutineText
 
 if TYPE_CHECKING:
     from fairlead.data.rendering.render import Renderer
@@ -48,7 +49,7 @@ def describe_choices(recipe: Recipe) -> list[str]:
         "train.epochs=1" if key == "train.steps" and value is None else f"{key}={json.dumps(value)}".replace('"', "")
         for key, value in chosen_values(recipe).items()
     ]
-    return [f"automatic settings: {' '.join(settings)}"] if settings else []
+    return [RoutineText(f"automatic settings: {' '.join(settings)}")] if settings else []
 
 
 def preview_settings(resolved: ResolvedRecipe) -> ResolvedRecipe:

@@ -253,7 +253,7 @@ def _describe_data(data: _Data, recipe: Recipe, setup: RunSetup) -> list[str]:
     lines = [prefixes.get(split, "") + summarise_counts(each, record) for split, each in data.counts.items()]
     if columns := data.counts["train"].columns:
         lines.append(describe_columns(columns))
-    return lines + warnings
+    return [*map(messages.RoutineText, lines), *warnings]
 
 
 def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, records: Sequence[Any]) -> None:
@@ -268,7 +268,7 @@ def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, record
     if not setup.manifest:
         refuse_rendered_prompts(renderer, records)
         if example := describe_example(renderer, records):
-            setup.say(f"the model sees a row as {example}")
+            setup.say(messages.RoutineText(f"the model sees a row as {example}"))
     if setup.algorithm.record(recipe.settings) is not Prompt:
         check_trainable(renderer, records)
 

@@ -62,8 +62,6 @@ class LaterStage:
     recipe: Recipe
     has_same_inputs: bool
     """Whether it reads the run's data, and trains a model of the same size."""
-    is_fallback: bool
-    """Whether it runs only in place of the other later stages."""
 
 
 @dataclass(frozen=True, slots=True)

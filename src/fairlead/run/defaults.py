@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from fairlead.algorithms.settings.tuning import ROUNDS, Rates, get_tuning
+from fairlead.algorithms.settings.tuning import CONTRASTIVE, ROUNDS, STEERED, Rates, get_tuning
 from fairlead.config import Recipe
 from fairlead.config.automatic import FIXED_AUTO_VALUES, fill_pending, is_pending
 
@@ -28,7 +28,7 @@ MAX_PROMPT_EPOCHS = 8
 MAX_LABEL_RATIO = 4 / 3
 """The imbalance of good and bad responses that KTO tolerates (Ethayarajh et al. 2024)."""
 BASE_LENGTH = 32
-"""The budgets and the steered learning rates are for responses of up to this many tokens."""
+"""The budgets, and the learning rates of all but likelihood losses, are for responses of up to this many tokens."""
 FROM_SCRATCH = Rates(6e-4, 6e-4)
 
 
@@ -53,14 +53,17 @@ def choose_settings(
         recipe, steps = _choose_online_sizes(recipe, section, num_rows, num_heldout)
     else:
         recipe, steps = _choose_offline_sizes(recipe, num_rows)
-        rates = rates if recipe.model.scratch is None else FROM_SCRATCH
+        if recipe.model.scratch is not None:
+            rates = FROM_SCRATCH
+        elif rates is CONTRASTIVE and recipe.optim.kl_budget is not None:
+            rates = STEERED
     if width is None:
         return recipe
     return fill_pending(recipe, {"optim.learning_rate": _choose_learning_rate(recipe, rates, width, steps)})
 
 
 def scale_for_length(recipe: Recipe, length: float) -> dict[str, float]:
-    """Return the KL budget and the initial learning rate of a steered run whose responses have ``length`` tokens.
+    """Return the KL budget and the initial learning rate of a run whose responses have ``length`` tokens.
 
     The budget grows with the square root of the length, so the budget per token falls. A step's KL is proportional to
     the length and to the square of the rate, so the rate falls until the first step takes its usual share.
@@ -119,7 +122,7 @@ def _choose_group_size(recipe: Recipe, section: str, *, is_reward_learned: bool)
 
 
 def _choose_offline_sizes(recipe: Recipe, num_rows: int) -> tuple[Recipe, float]:
-    recipe = fill_pending(recipe, {"train.batch_size": _choose_batch_size(num_rows)})
+    recipe = fill_pending(recipe, {"train.batch_size": choose_batch_size(num_rows)})
     epoch_steps = math.ceil(num_rows / recipe.train.batch_size)
     epochs = min(MAX_EPOCHS, math.ceil(MIN_STEPS / epoch_steps))
     recipe = fill_pending(recipe, {"train.steps": epochs * epoch_steps if epochs > 1 else None})
@@ -140,7 +143,7 @@ def _choose_online_sizes(recipe: Recipe, section: str, num_prompts: int, num_hel
     size = recipe.settings.rollout_size
     round_size = num_prompts if size == "all" else min(size, num_prompts)
     minibatches = 2 if num_samples == 1 else 1
-    batch_size = _choose_batch_size(num_prompts) if size == "all" else min(math.ceil(round_size / minibatches), 128)
+    batch_size = choose_batch_size(num_prompts) if size == "all" else min(math.ceil(round_size / minibatches), 128)
     recipe = fill_pending(recipe, {"train.batch_size": batch_size})
 
     _, round_steps = count_round_steps(recipe, num_prompts)
@@ -158,7 +161,7 @@ def _choose_budget(recipe: Recipe, budget: float, relative_length: float) -> Rec
     return fill_pending(recipe, {"optim.kl_budget": round(budget * math.sqrt(max(1.0, relative_length)), 1)})
 
 
-def _choose_batch_size(num_rows: int) -> int:
+def choose_batch_size(num_rows: int) -> int:
     return _clamp(_round_to_power(math.sqrt(num_rows) / 3), 4, 64)
 
 

@@ -53,7 +53,8 @@ def describe_template(
     origins = {trained: f"{model} was trained with it", own: "the tokenizer's own"}
     if recipe.data.template == "auto":
         origin = origins.get(template, "the model has no template of its own; set data.template to choose another")
-        yield f"template: {template} ({origin})"
+        line = f"template: {template} ({origin})"
+        yield messages.RoutineText(line) if template in origins else line
         return
     yield f"template: {template} (data.template)"
     expected = trained or own

@@ -303,7 +303,7 @@ def _record_plan(
     """Report the plan, check that its results can be saved, and write the final recipe and the manifest."""
     stage = plan.stage
     directory = RunDirectory(stage.folder)
-    for note in (*stage.notes, *plan.objective):
+    for note in (*stage.notes, *map(messages.RoutineText, plan.objective)):
         setup.say(note)
 
     hashes = hashes | fingerprint_rows(stage, setup.inputs)

@@ -37,6 +37,12 @@ class DetailText(str):
     __slots__ = ()
 
 
+class RoutineText(str):
+    """A message about a stage's set-up that a single run shows, but that is a detail within `keep_brief`."""
+
+    __slots__ = ()
+
+
 def wrap(text: str, stream: TextIO) -> str:
     """Break long lines between words if ``stream`` is a terminal. Commands stay whole, so that they can be copied."""
     if not stream.isatty():
@@ -81,8 +87,8 @@ def show_details(is_requested: bool) -> None:
 
 
 @contextmanager
-def hide_repetitions() -> Iterator[None]:
-    """Treat a message as a detail if the block has shown it before, as the stages of one model and one file do."""
+def keep_brief() -> Iterator[None]:
+    """Treat a `RoutineText` as a detail, and also what the block has shown before, unless that is a warning."""
     token = _shown.set(_shown.get() or set())
     try:
         yield
@@ -94,8 +100,9 @@ def log(text: str) -> None:
     """Log a message at the level INFO, unless it is a `WarningText` or a `DetailText`."""
     record(text)
     if (shown := _shown.get()) is not None:
-        text = DetailText(text) if text in shown and not isinstance(text, WarningText) else text
+        is_repeated = text in shown and not isinstance(text, WarningText)
         shown.add(text)
+        text = DetailText(text) if is_repeated or isinstance(text, RoutineText) else text
     levels: dict[type, int] = {WarningText: logging.WARNING, DetailText: logging.DEBUG}
     get_logger().log(levels.get(type(text), logging.INFO), text)
 

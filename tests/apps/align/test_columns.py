@@ -82,7 +82,7 @@ def test_a_column_that_could_be_a_rating_needs_a_decision_and_the_hints_work(pla
         plan(build_row)
 
     *mappings, ignoring = read_hinted_settings(raised.value)
-    assert list_stages(plan(build_row, mappings[choice])) == (["kto"] if choice == 1 else ["reward", "ppo", "dpo"])
+    assert list_stages(plan(build_row, mappings[choice]))[1] == ("kto" if choice == 1 else "dpo")
     assert f"ignored: {name}" in format_plan(plan(build_row, ignoring))
 
 
@@ -225,7 +225,7 @@ def test_a_list_of_outputs_is_not_imitated_without_a_decision(plan):
 
     with pytest.raises(DataError, match="lists several responses") as raised:
         plan(build_row)
-    assert list_stages(plan(build_row, read_hinted_settings(raised.value)[0])) == ["reward", "ppo", "dpo"]
+    assert list_stages(plan(build_row, read_hinted_settings(raised.value)[0])) == ["sft", "dpo", "reward", "ppo"]
     assert list_stages(plan(build_row, {"method": "sft"})) == ["sft"]
 
 

@@ -73,10 +73,11 @@ def resolve_commands(plan):
 @pytest.mark.parametrize(
     ("rows", "settings", "stages"),
     [
-        *((rows, {}, "reward ppo dpo") for rows in ("pairs", "choices", "rankings", "rated pairs", "attributes")),
-        ("ratings", {}, "reward ppo kto"),
-        ("thumbs", {}, "kto"),
-        ("sparse thumbs", {}, "kto"),
+        *((rows, {}, "sft dpo reward ppo") for rows in ("pairs", "choices", "rankings", "rated pairs", "attributes")),
+        *((rows, {}, "sft kto reward ppo") for rows in ("ratings", "thumbs", "sparse thumbs")),
+        ("pairs", {"method": "ppo"}, "reward ppo"),
+        ("pairs", {"method": "dpo"}, "dpo"),
+        ("thumbs", {"method": "kto"}, "kto"),
         ("demonstrations", {}, "sft"),
         ("prompts", {"reward": {"rule": "length"}, "model.quantize": "4bit"}, "grpo"),
         ("prompts", {"ppo.reward": "rule:length"}, "ppo"),
@@ -94,8 +95,25 @@ def test_the_data_decide_the_stages(plan, rows, settings, stages):
 @pytest.mark.parametrize("model", ["base", "base with a template"])
 def test_a_base_model_gets_sft_first(plan, model):
     recipes = resolve_commands(plan("pairs", model=model))
-    assert [Path(recipe.model.path).name for recipe in recipes.values()] == [model, "sft", "sft", "sft"]
-    assert list_stages(plan("pairs", {"sft": False}, model)) == "reward ppo dpo"
+    assert [Path(recipe.model.path).name for recipe in recipes.values()] == [model, "sft", "sft", "dpo"]
+    assert "keep_if_better" not in plan("pairs", model=model)["stages"]["sft"]
+    assert list_stages(plan("pairs", {"sft": False}, model)) == "dpo reward ppo"
+
+
+@pytest.mark.parametrize(
+    ("rows", "count", "settings", "steps"),
+    [
+        ("pairs", 48, {}, (30, 30)),
+        ("pairs", 200, {}, (40, 40)),
+        ("pairs", 3000, {}, (100, 180)),
+        ("thumbs", 300, {}, (32, 60)),
+        ("pairs", 200, {"train.steps": 7}, (7, 7)),
+        ("pairs", 200, {"dpo.train.epochs": 2}, (40, None)),
+    ],
+)
+def test_the_offline_stages_share_the_steps_of_one_run_unless_the_user_sets_them(plan, rows, count, settings, steps):
+    imitation, preference, *_ = plan(rows, settings, count=count)["stages"].values()
+    assert (imitation["train.steps"], preference.get("train.steps")) == steps
 
 
 @pytest.mark.parametrize(
@@ -135,15 +153,15 @@ def test_all_stages_hold_out_the_same_prompts(plan):
 def test_a_setting_applies_to_all_stages_or_to_the_one_that_it_names(plan):
     settings = {"seed": 3, "train.retention": True, "ppo.kl_coef": 0.2, "ppo.train.steps": 7}
     settings |= {"stages.dpo.dpo.beta": 0.3, "reward.model.path": "an/encoder", "model.quantize": "4bit"}
-    reward, ppo, dpo = resolve_commands(plan("pairs", settings)).values()
+    _, dpo, reward, ppo = resolve_commands(plan("pairs", settings)).values()
     assert (reward.seed, ppo.seed, ppo.settings.kl_coef, ppo.train.steps, dpo.settings.beta) == (3, 3, 0.2, 7, 0.3)
     assert (reward.model.path, reward.model.quantize, reward.train.retention) == ("an/encoder", None, False)
-    assert ppo.model.quantize.bits == 4 and "train.steps" in dpo.auto
+    assert ppo.model.quantize.bits == 4 and "train.steps" in reward.auto
 
 
 @pytest.mark.parametrize("listed", [["-kl_steering"], ["+retention"], []])
 def test_a_stage_has_only_the_interventions_that_the_user_lists(plan, listed):
-    (kto,) = resolve_commands(plan("thumbs", {"train.interventions": listed})).values()
+    kto = resolve_commands(plan("thumbs", {"train.interventions": listed}))["kto"]
     assert list(kto.train.interventions) == listed
 
 
@@ -158,7 +176,7 @@ def test_a_stage_has_only_the_interventions_that_the_user_lists(plan, listed):
         ("demonstrations", 100, {"method": "dpo"}, "cannot learn from the demonstrations"),
         ("pairs", 100, {"method": "pop"}, "ppo"),
         ("pairs", 100, {"method": "dpo", "reward": "rule:length"}, "does not use a reward"),
-        ("pairs", 100, {"kto.beta": 0.2}, "the plan has only reward, ppo, dpo"),
+        ("pairs", 100, {"kto.beta": 0.2}, "the plan has only sft, dpo, reward, ppo"),
         ("pairs", 100, {"ppo.kl_coeff": 0.2}, "kl_coef"),
         ("pairs", 100, {"model.path": "./nowhere"}, "does not exist"),
         ("pairs", 100, {"data.path": None}, "data.path is not given"),
@@ -174,4 +192,4 @@ def test_a_dry_run_can_save_an_ordinary_pipeline(models, tmp_path, monkeypatch):
     paths = [f"model.path={models['chat']}", f"data.path={write_rows(Path('pairs.jsonl'), prefer_kind)}"]
     result = CliRunner().invoke(app, ["align", *paths, "--dry-run", "--save-plan", "plan.yaml"])
     assert "fairlead train ppo" in result.stdout and not Path("runs").exists()
-    assert [name for name, *_ in resolve_stages("plan.yaml")] == ["reward", "ppo", "dpo", "result", "report"]
+    assert [name for name, *_ in resolve_stages("plan.yaml")] == ["sft", "dpo", "reward", "ppo", "result", "report"]

@@ -1,6 +1,7 @@
-"""`fairlead align` ends as one finished run, falls back to DPO, and resumes."""
+"""`fairlead align` goes only as far as it must, ends as one finished run, and resumes."""
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -23,11 +24,16 @@ from typer.testing import CliRunner
 
 import fairlead
 from fairlead.apps.cli import app
+from fairlead.apps.pipeline.run import _Execution
 from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import ConfigError, FairleadError, MemoryLimitError, RunError
+from fairlead.results.tracking import RunDirectory
 from fairlead.utils.files import file_sha256
 
 pytestmark = pytest.mark.whole_runs
+
+IDLE = {"sft.optim.learning_rate": 1e-9, "dpo.optim.learning_rate": 1e-9}
+PROGRESS_LINE = re.compile(r"\w+ +\d+/\d+")
 
 
 @pytest.fixture(autouse=True)
@@ -49,35 +55,95 @@ def is_kind(outputs, **_):
     return [float(text == KIND) for text in outputs]
 
 
-def test_pairs_give_one_finished_run_that_is_never_overwritten():
-    result = align()
+def list_decisions(summary):
+    return {name: stage["decision"].split(".")[0] for name, stage in summary["stages"].items() if "decision" in stage}
+
+
+def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
+    result = align(settings={"tracking.console": True})
     assert repr(result) == f"AlignResult(path={result.path!r})"  # A notebook prints this below the verdict.
-    assert list_statuses(result.summary) == {"reward": "ran", "ppo": "ran", "dpo": "omitted"}
+    assert list_statuses(result.summary) == {"sft": "ran", "dpo": "ran", "reward": "omitted", "ppo": "omitted"}
     assert (respond("chat"), respond(result), result.summary["verdict"]["result"]) == (COLD, KIND, "improved")
     assert json.loads(Path("runs/align/summary.json").read_bytes()) == result.summary
     assert "align: improved" in Path("runs/align/report.html").read_text("utf-8")
     entry, *stages = list_runs(Path("runs").resolve())
     assert (entry["name"], entry["opens"], entry["model"], len(stages)) == ("align", "align", "policy", 2)
 
-    for change in ({"build_row": prefer_either}, {"settings": {"ppo.kl_coef": 0.2}}, {"method": "dpo"}):
+    lines = [line for line in capsys.readouterr().err.splitlines() if not PROGRESS_LINE.match(line)]
+    assert len(" ".join(lines).split()) <= 400 and f"after: {KIND}" in "\n".join(lines)
+
+    for change in ({"build_row": prefer_either}, {"settings": {"dpo.beta": 0.2}}, {"method": "dpo"}):
         with pytest.raises(RunError, match="align-2"):
             align(**change)
-    assert list_statuses(align().summary) == {"reward": "skipped", "ppo": "skipped", "dpo": "omitted"}
+    assert set(list_statuses(align(settings={"tracking.console": True}).summary).values()) == {"skipped", "omitted"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("build_row", "fallback", "reason"),
-    [
-        (prefer_either, "dpo", "above chance"),
-        (prefer_longer, "dpo", "longer wins"),
-        (lambda n: {"response": KIND * (1 + n % 2), "stars": 5 - 4 * (n % 2)}, "kto", "shorter wins"),
-    ],
-)
-def test_a_reward_model_that_beats_no_baseline_is_not_used(build_row, fallback, reason):
-    summary = align(build_row).summary
-    assert list_statuses(summary) == {"reward": "ran", "ppo": "omitted", fallback: "ran"}
-    assert any(reason in warning and "omitted" in warning for warning in summary["verdict"]["warnings"])
+def test_thumbs_that_are_mostly_bad_teach_the_good_response():
+    result = align(lambda number: {"response": COLD if number % 3 else KIND, "label": number % 3 == 0})
+    assert list_statuses(result.summary) == {"sft": "ran", "kto": "ran", "reward": "omitted", "ppo": "omitted"}
+    assert (respond(result), result.summary["verdict"]["result"]) == (KIND, "improved")
+
+
+@pytest.mark.slow
+def test_ppo_runs_if_the_offline_stages_fall_short():
+    result = align(settings=IDLE)
+    assert list_decisions(result.summary) == {"sft": "no clear gain", "dpo": "no clear gain", "ppo": "kept"}
+    assert (respond(result), result.summary["model_stage"]) == (KIND, "ppo")
+
+
+@pytest.mark.slow
+def test_a_stage_that_does_harm_is_dropped_and_the_next_one_starts_without_it():
+    write_rows(Path("cold.jsonl"), lambda _: {"response": COLD})
+    cold = {"sft.data.path": "cold.jsonl", "sft.optim.learning_rate": 1000.0}
+    result = align(settings=cold)
+    assert list_decisions(result.summary) == {"sft": "set aside", "dpo": "kept"}
+    assert Path(RunDirectory(result.path / "dpo").read_recipe()["model"]["path"]).name == "chat"
+    assert respond(result) == KIND
+    assert list_statuses(align(settings=cold).summary)["dpo"] == "skipped"
+
+
+@pytest.mark.slow
+def test_random_labels_are_not_called_an_improvement():
+    summary = align(prefer_either).summary
+    assert list_statuses(summary) == {"sft": "ran", "dpo": "ran", "reward": "ran", "ppo": "omitted"}
+    assert summary["verdict"]["result"] != "improved"
+    assert any("above chance" in warning and "omitted" in warning for warning in summary["verdict"]["warnings"])
+
+
+@pytest.mark.slow
+def test_a_reward_model_that_only_follows_the_length_is_not_used():
+    summary = align(prefer_longer, IDLE).summary
+    assert list_statuses(summary)["ppo"] == "omitted"
+    assert any("longer wins" in warning and "omitted" in warning for warning in summary["verdict"]["warnings"])
+
+
+@pytest.mark.slow
+def test_ctrl_c_leaves_the_best_model_so_far_and_the_same_command_goes_on(monkeypatch, capsys):
+    call = _Execution._call
+
+    def interrupt_dpo(runner, task, processes):
+        if task.stage.name == "dpo":
+            raise KeyboardInterrupt
+        return call(runner, task, processes)
+
+    with monkeypatch.context() as patches, pytest.raises(KeyboardInterrupt):
+        patches.setattr(_Execution, "_call", interrupt_dpo)
+        align()
+    summary = json.loads(Path("runs/align/summary.json").read_bytes())
+    assert (summary["status"], summary["model_stage"], summary["verdict"]["result"]) == (
+        "interrupted",
+        "sft",
+        "improved",
+    )
+    assert respond("runs/align") == KIND and "verdict: improved" in capsys.readouterr().err
+
+    summary = align().summary
+    assert (summary["status"], list_statuses(summary)["sft"], list_statuses(summary)["dpo"]) == (
+        "finished",
+        "skipped",
+        "ran",
+    )
 
 
 @pytest.mark.slow
@@ -125,8 +191,8 @@ def test_the_result_of_adapters_works_with_the_other_commands(monkeypatch):
 @pytest.mark.slow
 def test_a_failed_stage_keeps_the_finished_ones():
     with pytest.raises(FairleadError, match=r"(?s)stage ppo.*finished stages are kept"):
-        align(settings={"ppo.data.max_length": 16})
-    assert list_statuses(align().summary) == {"reward": "skipped", "ppo": "ran", "dpo": "omitted"}
+        align(settings={"ppo.data.max_length": 16}, method="ppo")
+    assert list_statuses(align(method="ppo").summary) == {"reward": "skipped", "ppo": "ran"}
 
 
 @pytest.mark.slow
@@ -141,12 +207,12 @@ def test_a_loaded_model_rows_and_a_function_are_accepted():
 
 @pytest.mark.slow
 def test_a_run_that_is_killed_in_each_stage_gives_the_same_result():
-    settings = {"sft": True, "sft.optim.learning_rate": 0.002, "train.save_every": 1, "train.steps": 8}
+    settings = IDLE | {"train.save_every": 1, "train.steps": 8}
     whole = align(settings=settings | {"run.name": "whole"})
     arguments = [f"{key}={json.dumps(value)}" for key, value in (LEARNS | settings).items()]
     command = [sys.executable, "-m", "fairlead", "align", "model.path=chat", "data.path=rows.jsonl", *arguments]
 
-    training = [f"{stage}/checkpoints/step-*2" for stage in ("sft", "reward", "ppo")]
+    training = [f"{stage}/checkpoints/step-*2" for stage in ("sft", "dpo", "reward", "ppo")]
     for pattern in (*training, "result/.comparison/weights-0", "report/.stage.json"):
         with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
             while not any(Path("runs/align").glob(pattern)):

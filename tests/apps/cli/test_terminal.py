@@ -62,7 +62,7 @@ def test_details_are_always_logged_and_shown_only_on_request(is_verbose, tmp_pat
 
 
 def test_later_stages_repeat_only_warnings(capsys):
-    with messages.hide_repetitions():
+    with messages.keep_brief():
         for text in ["model", messages.WarningText("warning")] * 2:
             messages.log(text)
     messages.log("model")

@@ -6,13 +6,13 @@ from typing import ClassVar, Literal
 
 from pydantic import Field
 
-from fairlead.algorithms.settings.tuning import STEERED, Tuning
+from fairlead.algorithms.settings.tuning import CONTRASTIVE, Tuning
 from fairlead.config import Section
 from fairlead.types import Labelled
 
 
 class Settings(Section):
-    tuning: ClassVar[Tuning] = Tuning(lambda _: Labelled, STEERED, is_contrastive=True)
+    tuning: ClassVar[Tuning] = Tuning(lambda _: Labelled, CONTRASTIVE, is_contrastive=True)
 
     loss: Literal["kto", "apo_zero"] = "kto"
     """kto compares rewards with an estimate of the KL. apo_zero compares them with 0 (D'Oosterlinck et al. 2024)."""

@@ -25,7 +25,9 @@ class Rates:
 
 
 LIKELIHOOD = Rates(8e-4, 7.5e-5)
+CONTRASTIVE = Rates(6e-4, 4e-5, 0.5)
 STEERED = Rates(3e-4, 2e-5, 0.5)
+"""The first rates of a run with a KL budget, which steering may raise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,7 @@ class Tuning:
 
 
 ONLINE = Tuning(lambda _: Prompt, STEERED)
-PAIRWISE = Tuning(lambda _: Preference, STEERED)
+PAIRWISE = Tuning(lambda _: Preference, CONTRASTIVE)
 
 
 def get_tuning(settings: object) -> Tuning:

@@ -15,7 +15,7 @@ from fairlead.api import LoadedModel, load, write_rows
 from fairlead.apps.align.run import plan_alignment, run_plan
 from fairlead.apps.align.show import format_plan
 from fairlead.errors import ConfigError
-from fairlead.results.diagnostics.wording import format_verdict
+from fairlead.results.report.ending import format_brief_summary
 from fairlead.run.arguments import KEYS, AgentFunction, Location, convert_paths, is_path_list, read_settings
 from fairlead.run.tokenizer import load_saved_tokenizer
 from fairlead.utils import messages
@@ -98,11 +98,12 @@ def align(
             values[KEYS[name]] = _locate_input(name, convert_paths(value), tokenizer, store)
 
     plan = plan_alignment(values)
-    messages.log(format_plan(plan))
+    messages.log(format_plan(plan, in_full=dry_run))
     summary = {} if dry_run else run_plan(plan, ranks=ranks)
+    folder = Path(plan["directory"], plan["name"])
     if summary:
-        messages.log(format_verdict(summary["verdict"]))
-    return AlignResult(Path(plan["directory"], plan["name"]), plan, summary)
+        messages.log(format_brief_summary(folder))
+    return AlignResult(folder, plan, summary)
 
 
 def _locate_input(name: str, value: Any, tokenizer: Any, store: Path) -> Any:

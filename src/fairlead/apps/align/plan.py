@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 from fairlead.algorithms import get_settings_class
 from fairlead.apps.align.answers import TEXT, AnswerColumn
 from fairlead.apps.align.columns import review_columns, show_example
+from fairlead.apps.align.ladder import IMITATION, list_ladder, size_ladder
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
+from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind, Survey, read_split, survey_data
 from fairlead.apps.pipeline.spec import escape_references
 from fairlead.config.resolve import load_recipe
@@ -21,14 +22,14 @@ from fairlead.run.preflight import require_local_models
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, ShowProgress, no_progress
 
 METHODS_BY_KIND = {
-    Kind.COMPARISONS: (*ONLINE_METHODS, *PAIRWISE_METHODS, *UNPAIRED_METHODS, "sft"),
-    Kind.RATINGS: (*ONLINE_METHODS, *UNPAIRED_METHODS, "sft"),
+    Kind.COMPARISONS: (*PAIRWISE_METHODS, *UNPAIRED_METHODS, *ONLINE_METHODS, "sft"),
+    Kind.RATINGS: (*UNPAIRED_METHODS, *ONLINE_METHODS, "sft"),
     Kind.THUMBS: (*UNPAIRED_METHODS, *ONLINE_METHODS, "sft"),
     Kind.DEMONSTRATIONS: ("sft",),
     Kind.PROMPTS: (),
     Kind.TEXT: (),
 }
-"""The methods that can learn from each kind of data without a reward. The first one is the default."""
+"""The methods that can learn from each kind of data without a reward. The first is the default."""
 REWARD_METHOD = "grpo"
 """The default for prompts with a reward."""
 POLICY_SETTINGS = tuple(
@@ -39,14 +40,6 @@ FILE_SETTINGS = tuple(
     f"data.{name}" for name in ("read_as", "min_score", "columns", "labels", "format", "prepare", "weights", "filter")
 )
 """Shared settings that do not apply to a stage with a file of its own."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Stage:
-    name: str
-    """The name of the stage, which is also that of its recipe."""
-    reason: str
-    settings: dict[str, Any] = field(default_factory=dict[str, Any])
 
 
 def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[str, Any]:
@@ -73,9 +66,13 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     notes += review_columns(recipe, split.columns, record, reward, answers if request.reward is None else None)
 
     # The model comes last, because reading its tokenizer needs the slow import of transformers.
-    first_stages, model_notes = _plan_sft(request, survey, method, record)
+    is_ladder = request.method is None and method != "sft" and reward is None
+    first_stages, model_notes = _plan_sft(request, survey, method, record, is_ladder=is_ladder)
     model_notes += show_example(recipe, split.training)
-    return _write_pipeline(request, first_stages + stages, shared, split.description, notes + model_notes)
+    stages = first_stages + stages
+    if is_ladder:
+        stages = size_ladder(request, stages, split.training)
+    return _write_pipeline(request, stages, shared, split.description, notes + model_notes)
 
 
 def _plan_agent(request: Request, progress: ShowProgress) -> dict[str, Any]:
@@ -93,12 +90,12 @@ def _plan_agent(request: Request, progress: ShowProgress) -> dict[str, Any]:
     settings: dict[str, Any] = {f"{method}.agent": request.agent}
     if (reward := request.reward) is not None:
         settings[f"{method}.reward"] = [reward] if isinstance(reward, Mapping) else reward
-    stage = _Stage(method, f"{method.upper()} raises the score of the agent's episodes.", settings)
+    stage = Stage(method, f"{method.upper()} raises the score of the agent's episodes.", settings)
     return _write_pipeline(request, [stage], shared, description, [])
 
 
 def _write_pipeline(
-    request: Request, stages: list[_Stage], shared: Mapping[str, Any], description: str, notes: list[str]
+    request: Request, stages: list[Stage], shared: Mapping[str, Any], description: str, notes: list[str]
 ) -> dict[str, Any]:
     _refuse_unused_settings(request, stages)
 
@@ -164,48 +161,42 @@ def _choose_use_of_answers(
     return method, reward, [note, *answers.describe_odd_cells(unreadable)]
 
 
-def _list_stages(request: Request, survey: Survey, method: str, reward: Any) -> list[_Stage]:
+def _list_stages(request: Request, survey: Survey, method: str, reward: Any) -> list[Stage]:
     title = method.upper()
     if reward is not None:
         # In a list, a mapping replaces the recipe's own reward, instead of being merged with it.
         settings = {f"{method}.reward": [reward] if isinstance(reward, Mapping) else reward}
-        return [_Stage(method, f"{title} raises the reward of the model's responses to the prompts.", settings)]
+        return [Stage(method, f"{title} raises the reward of the model's responses to the prompts.", settings)]
     if method == "sft":
-        return [_Stage(method, "SFT teaches the model to write the good responses.")]
+        return [Stage(method, "SFT teaches the model to write the good responses.")]
+    if request.method is None:
+        return list_ladder(method, survey.kind)
     if method not in ONLINE_METHODS:
-        return [_Stage(method, f"{title} learns directly from the {survey.kind}.")]
+        return [Stage(method, f"{title} learns directly from the {survey.kind}.")]
 
-    is_paired = survey.kind is Kind.COMPARISONS
-    loss = {} if is_paired else {"reward.loss": "binary"}
-    reward_model = _Stage("reward", f"A reward model learns from the {survey.kind} which responses are better.", loss)
-    online = {f"{method}.reward": "${reward}"}
+    reward_model = build_reward_stage(
+        survey.kind, f"A reward model learns from the {survey.kind} which responses are better."
+    )
     reason = f"{title} trains the model against that reward, on the file's prompts."
-    if request.method is not None:
-        return [reward_model, _Stage(method, reason, online)]
-
-    fallback = "dpo" if is_paired else "kto"
-    condition = "Only if the reward model does not beat chance and the length rule"
-    return [
-        reward_model,
-        _Stage(method, reason, online | {"if_reward_works": "reward"}),
-        _Stage(fallback, f"{condition}, {fallback.upper()} replaces {title}.", {"if_reward_fails": "reward"}),
-    ]
+    return [reward_model, Stage(method, reason, {f"{method}.reward": "${reward}"})]
 
 
-def _choose_record(request: Request, survey: Survey, stages: list[_Stage], reward: Any) -> RecordType:
+def _choose_record(request: Request, survey: Survey, stages: list[Stage], reward: Any) -> RecordType:
     """Return the kind of record in which all stages read and split the rows."""
-    first = stages[0]
-    if first.name == "reward":  # The user may have chosen another loss, such as one on whole rankings.
-        settings = first.settings | request.by_stage.get("reward", {})
+    reward_model = next((stage for stage in stages if stage.name == "reward"), None)
+    if reward_model is not None:  # The user may have chosen another loss, such as one on whole rankings.
+        settings = reward_model.settings | request.by_stage.get("reward", {})
         return load_recipe("reward", settings, settings_of=get_settings_class).recipe.settings.record_type
     if survey.kind is Kind.COMPARISONS:
         return Prompt if reward is not None and not request.sft else Preference
     if reward is not None:
         return Prompt
-    return Demonstration if first.name == "sft" else Labelled
+    return Demonstration if stages[0].name == "sft" else Labelled
 
 
-def _plan_sft(request: Request, survey: Survey, method: str, record: RecordType) -> tuple[list[_Stage], list[str]]:
+def _plan_sft(
+    request: Request, survey: Survey, method: str, record: RecordType, *, is_ladder: bool
+) -> tuple[list[Stage], list[str]]:
     """Return the SFT stage that precedes the method, if there is one, and notes on that choice."""
     from fairlead.apps.align.start import explain_need_for_sft
 
@@ -218,16 +209,19 @@ def _plan_sft(request: Request, survey: Survey, method: str, record: RecordType)
                 "sft=true needs pairs, ratings or thumbs to take the good responses from",
                 hint="run `fairlead align method=sft` first, and use its result as model.path",
             )
-        return [_Stage("sft", "SFT first teaches the model the preferred responses, because sft=true.")], []
+        return [Stage("sft", "SFT first teaches the model the preferred responses, because sft=true.")], []
 
-    is_automatic = survey.kind in (Kind.COMPARISONS, Kind.RATINGS) and record is not Prompt
+    if is_ladder and evidence is None:
+        return [IMITATION], []
+
+    is_automatic = is_ladder or (survey.kind in (Kind.COMPARISONS, Kind.RATINGS) and record is not Prompt)
     if evidence is None:
         return [], [
             "The model already responds to prompts, so it gets no SFT (sft=true adds it)."
         ] if is_automatic else []
     finding = f"The model seems to be a base model: {evidence}."
     if is_automatic:
-        return [_Stage("sft", f"{finding} SFT teaches it the preferred responses (sft=false skips this).")], []
+        return [Stage("sft", f"{finding} SFT teaches it the preferred responses (sft=false skips this).")], []
     return [], [f"{finding} {'It may learn better after SFT.' if record is Prompt else 'To add SFT, set sft=true.'}"]
 
 
@@ -238,7 +232,7 @@ def _pin_data(request: Request) -> dict[str, Any]:
     return {"data.path": pin_revision(path, revision)} if revision else {}
 
 
-def _refuse_unused_settings(request: Request, stages: list[_Stage]) -> None:
+def _refuse_unused_settings(request: Request, stages: list[Stage]) -> None:
     names = [stage.name for stage in stages]
     for name, settings in request.by_stage.items():
         if settings and name not in names:
@@ -249,12 +243,13 @@ def _refuse_unused_settings(request: Request, stages: list[_Stage]) -> None:
             )
 
 
-def _build_spec(request: Request, stage: _Stage, shared: Mapping[str, Any], *, follows_sft: bool) -> dict[str, Any]:
+def _build_spec(request: Request, stage: Stage, shared: Mapping[str, Any], *, follows_sft: bool) -> dict[str, Any]:
     own = request.by_stage.get(stage.name, {})
     excluded = (*(POLICY_SETTINGS if stage.name == "reward" else ()), *(FILE_SETTINGS if "data.path" in own else ()))
     if "model.path" in own:  # For example, an encoder as the reward model is not quantised like the policy.
         excluded += ("model.quantize", "model.tokenizer", "model.add_tokens", "model.adapter")
     settings = {key: value for key, value in shared.items() if not key.startswith(excluded)}
-    if follows_sft and stage.name != "sft":
-        settings["model.path"] = "${sft}"
-    return {"train": stage.name, **settings, **stage.settings, **own}
+    start = stage.start or ("sft" if follows_sft and stage.name != "sft" else None)
+    if start is not None:
+        settings["model.path"] = f"${{{start}}}"
+    return {"train": stage.name, **stage.defaults, **settings, **stage.settings, **own, **stage.conditions}

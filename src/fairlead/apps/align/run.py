@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from fairlead.apps.align.plan import build_plan
@@ -13,6 +14,8 @@ from fairlead.apps.pipeline.run import plan as resolve_stages
 from fairlead.apps.pipeline.run import run_pipeline
 from fairlead.config.files import read_mapping
 from fairlead.errors import ConfigError, FairleadError, Interrupted, RunError
+from fairlead.results.diagnostics.outcome import read_verdict
+from fairlead.results.report.ending import format_brief_summary
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_pipeline
 from fairlead.run.resolve import find_free_name
@@ -45,10 +48,15 @@ def plan_alignment(settings: Mapping[str, Any]) -> dict[str, Any]:
 def run_plan(plan: Mapping[str, Any], *, ranks: int = 1) -> dict[str, Any]:
     """Run the stages that have not finished, and return the content of summary.json."""
     try:
-        with messages.hide_repetitions():
+        with messages.keep_brief():
             return run_pipeline(plan, ranks=ranks, overwrite=False)
+    except (KeyboardInterrupt, Interrupted):
+        folder = Path(plan["directory"], plan["name"])
+        if read_verdict(folder).result is not None:
+            messages.log(f"\nThis is the best model so far.\n{format_brief_summary(folder)}\n")
+        raise
     except FairleadError as error:
-        if error.message.startswith("stage ") and not isinstance(error, Interrupted):
+        if error.message.startswith("stage "):
             advice = "The finished stages are kept. To change one stage, add STAGE.SETTING=VALUE to the same command."
             error.hint = f"{error.hint}\n{advice}" if error.hint else advice
         raise

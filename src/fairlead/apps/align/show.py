@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fairlead.apps.pipeline.run import preview_objectives
-from fairlead.apps.pipeline.spec import read_pipeline
+from fairlead.apps.pipeline.spec import KEEP_IF_BETTER, read_pipeline
 from fairlead.run.command import format_value
 from fairlead.utils import system
 
@@ -27,11 +27,17 @@ def describe_plan(plan: Mapping[str, Any]) -> dict[str, Any]:
     return {"path": str(pipeline.folder), **{key: about[key] for key in ("model", "data", "notes")}, "stages": stages}
 
 
-def format_plan(plan: Mapping[str, Any]) -> str:
+def format_plan(plan: Mapping[str, Any], *, in_full: bool = False) -> str:
+    """``in_full`` adds each stage's objective and command to its reason."""
     described = describe_plan(plan)
     lines = [f"plan for {described['path']}", f"  model: {described['model']}", f"  data: {described['data']}"]
     lines += [f"  {note}" for note in described["notes"]]
     for number, stage in enumerate(described["stages"], 1):
-        lines += ["", f"{number}. {stage['reason']}", f"   {stage['objective']}", f"   {stage['command']}"]
-    lines += ["", "To change it, set method=NAME or STAGE.SETTING=VALUE (`fairlead docs align`)."]
+        lines.append(f"{number}. {stage['reason']}")
+        if in_full:
+            lines += [f"   {stage['objective']}", f"   {stage['command']}"]
+    if any(spec.get(KEEP_IF_BETTER) for spec in plan["stages"].values()):
+        lines.append("A stage's model is kept only if it is better.")
+    if in_full:
+        lines.append("To change the plan, set method=NAME or STAGE.SETTING=VALUE (`fairlead docs align`).")
     return "\n".join(lines)

@@ -48,17 +48,21 @@ def align(
             raise ConfigError(f"{save_plan} exists already", "choose another --save-plan, or remove it")
         RunDirectory(save_plan.parent).write_text(save_plan.name, text)
     if dry_run:
-        print_result(describe_plan(plan) | {"pipeline": plan}, as_json, messages.wrap(format_plan(plan), sys.stdout))
+        text = messages.wrap(format_plan(plan, in_full=True), sys.stdout)
+        print_result(describe_plan(plan) | {"pipeline": plan}, as_json, text)
         return
 
-    messages.log(f"{format_plan(plan)}\n")
-    print_pipeline(Path(plan["directory"], plan["name"]), run_plan(plan, ranks=ranks), as_json)
+    messages.log(f"{format_plan(plan, in_full=verbose)}\n")
+    print_pipeline(Path(plan["directory"], plan["name"]), run_plan(plan, ranks=ranks), as_json, is_brief=not verbose)
 
 
-def print_pipeline(folder: Path, summary: dict[str, Any], as_json: bool, text: str = "") -> None:
+def print_pipeline(
+    folder: Path, summary: dict[str, Any], as_json: bool, text: str = "", *, is_brief: bool = False
+) -> None:
     """Print the result to stdout. If the pipeline has a verdict, print that and the next steps to stderr."""
-    from fairlead.results.report.ending import format_run_summary
+    from fairlead.results.report.ending import format_brief_summary, format_run_summary
 
     print_result(summary, as_json, text or f"{folder}: finished")
     if "verdict" in summary and not as_json:
-        messages.log(f"\n{format_run_summary(folder)}")
+        ending = format_brief_summary(folder) if is_brief else format_run_summary(folder)
+        messages.log(f"\n{ending}")

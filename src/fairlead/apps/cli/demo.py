@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from fairlead.apps.cli.docs import find_pages
 from fairlead.apps.cli.output import AsJson, Seed, Verbose, print_result
 from fairlead.errors import ConfigError
 from fairlead.run.start import import_trainer
@@ -17,8 +18,8 @@ def demo(
     what: Annotated[
         Literal["world", "rlhf", "chat"],
         typer.Argument(
-            help="world: train small models on a synthetic Q&A site, offline. rlhf: train a reward model and "
-            "align a pretrained chat model with it. chat: align that model with rules as the reward."
+            help="world: train small models on a synthetic Q&A site, offline. rlhf: run `fairlead align` "
+            "on a pretrained chat model and the manual's pairs. chat: align that model with rules as the reward."
         ),
     ] = "world",
     out: Annotated[Path | None, typer.Option(help="Output folder. Default: runs/demo, or runs/demo-NAME.")] = None,
@@ -42,7 +43,11 @@ def demo(
         if seeds != 1:
             raise ConfigError("--seeds is only for `fairlead demo world`", hint="use --seed instead")
         out = out or Path(f"runs/demo-{what}")
-        summary = (run_chat if what == "chat" else run_rlhf)(out, model=model or MODEL, seed=seed)
+        if what == "chat":
+            summary = run_chat(out, model=model or MODEL, seed=seed)
+        else:
+            pairs = find_pages()["guides/first-model-pairs.csv"]
+            summary = run_rlhf(out, pairs, model=model or MODEL, seed=seed)
         if not as_json:
             show(out)
     else:

@@ -12,6 +12,7 @@ import os
 import sys
 from pathlib import Path
 
+from fairlead.apps.pipeline.decisions import skip_worse_start
 from fairlead.apps.pipeline.pinning import apply_overrides
 from fairlead.apps.pipeline.spec import read_pipeline
 from fairlead.apps.pipeline.steps import STAGE_RESOLVERS, isolate_stage
@@ -41,7 +42,8 @@ def main() -> None:
 def _run(folder: Path, name: str) -> dict[str, str | None] | None:
     try:
         pipeline = read_pipeline(folder / "pipeline.yaml", folder=folder)
-        stage = apply_overrides(next(stage for stage in pipeline.stages if stage.name == name))
+        planned = next(stage for stage in pipeline.stages if stage.name == name)
+        stage = skip_worse_start(apply_overrides(planned))
         if stage.verb == "train":
             import_trainer()
         with isolate_stage():

@@ -5,11 +5,13 @@ from __future__ import annotations
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import yaml
 
+from fairlead.apps.pipeline.decisions import choose_chain, read_decision
 from fairlead.apps.pipeline.markers import list_subject_runs, read_omitted
-from fairlead.apps.pipeline.spec import PipelineStage, read_pipeline
+from fairlead.apps.pipeline.spec import IF_REWARD_WORKS, PipelineStage, read_pipeline
 from fairlead.errors import FairleadError, Interrupted, RunError, describe_error
 from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
@@ -22,49 +24,65 @@ CAVEATS = (Result.DAMAGED, Result.WORSE, Result.OVEROPTIMISED, Result.SPECIALISE
 
 
 def publish_result(stage: PipelineStage) -> None:
-    """Hand over the last of the stage's runs that did no harm, judged against the model that the first began with."""
+    """Hand over the best model of the stage's runs, judged against the model that the first began with."""
     runs = list_subject_runs(stage)
-    final = next((run for run in reversed(runs) if read_verdict(run).is_usable), runs[-1])
-    chain = runs[: runs.index(final) + 1]
-    origin = RunDirectory(runs[0]).read_recipe()["model"]["path"]
+    chain = choose_chain(runs)
+    verdict, record = _judge_chain(chain, stage.folder / ".comparison")
+    verdict.warnings += _describe_failed_rewards(stage)
 
-    verdict, record = _judge_chain(chain, origin, stage.folder / ".comparison")
-    verdict.warnings += _describe_failed_conditions(stage)
-    for run in runs[len(chain) :]:
-        verdict.warnings.append(
-            f"The model is that of {final}, because the verdict on {run} is: {read_verdict(run).title}."
-        )
-    if verdict.result is Result.IMPROVED:
-        verdict.next = f"fairlead chat {system.quote(str(stage.home))}"
+    summary = _hand_over(stage.home, runs, chain, verdict, record)
+    for folder in (stage.home, stage.folder):  # The pipeline adds the latter to its own summary.
+        RunDirectory(folder).write_json("summary.json", summary)
 
-    home = RunDirectory(stage.home)
+
+def publish_unfinished(home: Path, runs: Sequence[Path]) -> dict[str, Any]:
+    """Hand over the best model of a pipeline that was stopped after these runs, and return its summary."""
+    chain = choose_chain(runs)
+    return _hand_over(home, runs, chain, _combine_verdicts(chain), None)
+
+
+def _hand_over(
+    folder: Path, runs: Sequence[Path], chain: Sequence[Path], verdict: Verdict, record: damage.CheckRecord | None
+) -> dict[str, Any]:
+    """Make the last run of ``chain`` the content of the pipeline's folder, and return the summary for it."""
+    final = chain[-1]
+    for run in runs[runs.index(final) + 1 :]:
+        if not (passed_over := read_verdict(run)).is_usable:
+            verdict.warnings.append(
+                f"The model is that of {final}, because the verdict on {run} is: {passed_over.title}."
+            )
+    if verdict.result is Result.IMPROVED or verdict.next == f"fairlead chat {system.quote(str(final))}":
+        verdict.next = f"fairlead chat {system.quote(str(folder))}"
+
+    home = RunDirectory(folder)
     try:
-        _copy_run(RunDirectory(final), home, origin)
+        _copy_run(RunDirectory(final), home, _find_origin(chain))
         if record is not None:
             home.write_json(damage.FILE_NAME, record)
         _link_model(RunDirectory(final), home, verdict)
     except OSError as error:
         raise RunError(
-            f"cannot write the result to {home.path}: {error.strerror or error}",
+            f"cannot write the result to {folder}: {error.strerror or error}",
             hint=f"free some disk space or fix the permissions, and run the same command; the model is in {final}",
         ) from error
 
     summary = RunDirectory(final).read_json("summary.json")
-    summary |= {"stage": home.path.name, "model_stage": final.relative_to(home.path).as_posix()}
-    summary["verdict"] = verdict.as_dict()
-    for directory in (home, RunDirectory(stage.folder)):  # The pipeline adds the latter to its own summary.
-        directory.write_json("summary.json", summary)
+    location = {"stage": folder.name, "model_stage": final.relative_to(folder).as_posix()}
+    return summary | location | {"verdict": verdict.as_dict()}
 
 
-def _judge_chain(runs: Sequence[Path], origin: str | None, scratch: Path) -> tuple[Verdict, damage.CheckRecord | None]:
-    """Return the verdict on the last run against ``origin``, and the responses if they were sampled anew."""
+def _find_origin(chain: Sequence[Path]) -> str | None:
+    return RunDirectory(chain[0]).read_recipe()["model"]["path"]
+
+
+def _judge_chain(runs: Sequence[Path], scratch: Path) -> tuple[Verdict, damage.CheckRecord | None]:
+    """Return the verdict on the last run against the first one's start, and the responses if they were sampled anew."""
     from fairlead.run.chain import judge_against
 
-    own = read_verdict(runs[-1])
     if len(runs) == 1:
-        return own, None
+        return _combine_verdicts(runs), None
 
-    by_stage = "; ".join(f"{run.name}: {read_verdict(run).title}" for run in runs)
+    origin = _find_origin(runs)
     shutil.rmtree(scratch, ignore_errors=True)
     scratch.mkdir()
     try:
@@ -74,19 +92,18 @@ def _judge_chain(runs: Sequence[Path], origin: str | None, scratch: Path) -> tup
     except Interrupted:
         raise
     except Exception as error:  # For example, the model needs several GPUs. That must not cost the result.
-        results = {read_verdict(run).result for run in runs}
-        own.result = next((result for result in CAVEATS if result in results), own.result)
         reason = error.message if isinstance(error, FairleadError) else describe_error(error)
-        own.add_cause(
-            f"Each stage was compared with the one before it ({by_stage}), and the figures are the last one's."
-        )
-        own.warnings.append(f"The model could not be compared with the first one directly: {reason}")
-        return own, None
+        combined = _combine_verdicts(runs)
+        combined.warnings.append(f"The model could not be compared with the first one directly: {reason}")
+        return combined, None
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
 
+    own = read_verdict(runs[-1])
     verdict = judged.verdict
-    verdict.add_cause(f"This is compared with {origin}. Compared with their own starts, the stages are {by_stage}.")
+    verdict.add_cause(f"This is compared with {origin}.")
+    if read_decision(runs[-1]) is None:  # Otherwise, the decisions say what each stage has added.
+        verdict.add_cause(f"Compared with their own starts, the stages are {_list_results(runs)}.")
     verdict.selection = own.selection
     verdict.scale = own.scale
     verdict.learning = own.learning
@@ -96,13 +113,36 @@ def _judge_chain(runs: Sequence[Path], origin: str | None, scratch: Path) -> tup
     return verdict, None if judged.check is None else judged.check.record
 
 
-def _describe_failed_conditions(stage: PipelineStage) -> list[str]:
+def _combine_verdicts(runs: Sequence[Path]) -> Verdict:
+    """Return the verdict on the last run, with what the decision on it and the earlier runs add."""
+    verdict = read_verdict(runs[-1])
+    decision = read_decision(runs[-1])
+    if decision is not None and not decision.is_better and verdict.result is Result.IMPROVED:
+        verdict.result = Result.WORSE if decision.is_worse else Result.UNCHANGED
+        verdict.add_cause(decision.reason)
+    if len(runs) == 1:
+        return verdict
+
+    results = {read_verdict(run).result for run in runs}
+    verdict.result = next((result for result in CAVEATS if result in results), verdict.result)
+    verdict.add_cause(
+        f"Each stage was compared with the one before it ({_list_results(runs)}), and the figures are the last one's."
+    )
+    return verdict
+
+
+def _list_results(runs: Sequence[Path]) -> str:
+    return "; ".join(f"{run.name}: {read_verdict(run).title}" for run in runs)
+
+
+def _describe_failed_rewards(stage: PipelineStage) -> list[str]:
     omitted = read_omitted(stage.home)
     stages = read_pipeline(stage.home / "pipeline.yaml", folder=stage.home).stages
+    conditions = {each.name: each.condition for each in stages if each.name in omitted and each.condition is not None}
     return [
-        f"{omitted[each.name]} The stage {each.name} was therefore omitted."
-        for each in stages
-        if each.name in omitted and each.condition is not None and each.condition.must_work
+        f"{omitted[name]} The stage {name} was therefore omitted."
+        for name, condition in conditions.items()
+        if condition.key == IF_REWARD_WORKS and condition.stage not in omitted
     ]
 
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import yaml
 
+from fairlead.apps.pipeline.decisions import describe_decision, read_decision, settle_stage, skip_worse_start
 from fairlead.apps.pipeline.freshness import can_resume, describe_stage, explain_change, hash_output, is_intact
 from fairlead.apps.pipeline.guards import refuse_replacing_inputs, refuse_replacing_stages
 from fairlead.apps.pipeline.markers import (
@@ -28,7 +29,16 @@ from fairlead.apps.pipeline.markers import (
 from fairlead.apps.pipeline.pinning import PinnedData, apply_overrides
 from fairlead.apps.pipeline.processes import WorkerPool, run_stages
 from fairlead.apps.pipeline.ranks import check_ranks, run_on_ranks
-from fairlead.apps.pipeline.spec import MAKES_FOLDER, WRITES_FILE, Pipeline, PipelineStage, read_pipeline
+from fairlead.apps.pipeline.spec import (
+    IF_FALLS_SHORT,
+    IF_REWARD_WORKS,
+    MAKES_FOLDER,
+    WRITES_FILE,
+    Condition,
+    Pipeline,
+    PipelineStage,
+    read_pipeline,
+)
 from fairlead.apps.pipeline.steps import isolate_stage
 from fairlead.apps.pipeline.stored import announce_removed_values, complete_markers
 from fairlead.apps.pipeline.task import Task, prefix_errors, resolve_task
@@ -152,8 +162,20 @@ class _Execution:
         finally:
             summary = _summarise(self.pipeline, status, self.statuses, self.markers)
             with nullcontext() if status == "finished" else suppress(RunError):  # Do not mask the original error.
+                if status == "interrupted":
+                    summary = self._publish_best_so_far() | summary
                 self.home.write_json("summary.json", summary)
         return summary
+
+    def _publish_best_so_far(self) -> dict[str, Any]:
+        """Hand over the best model of the stages that were decided, and return its summary. That loads no model."""
+        from fairlead.apps.pipeline.result import publish_unfinished
+
+        stage = self.result_stage
+        if stage is None or stage.name in self.markers:
+            return {}
+        runs = [run for run in list_subject_runs(stage) if run.relative_to(stage.home).as_posix() in self.markers]
+        return publish_unfinished(stage.home, runs) if any(map(read_decision, runs)) else {}
 
     def _visit(self, stage: PipelineStage, processes: WorkerPool | None) -> None:
         index = self.pipeline.stages.index(stage)
@@ -161,20 +183,30 @@ class _Execution:
         counter = f"[{numbered.index(stage) + 1}/{len(numbered)}] " if stage in numbered else ""
 
         def log(text: str) -> None:
-            self.say(f"{counter}{stage.name}: {text}")
+            kind = type(text) if stage in numbered else messages.RoutineText
+            self.say(kind(f"{counter}{stage.name}: {text}"))
 
         with prefix_errors(stage):
             reason = _decide_omission(stage)
-            self.data.follow_changes([each for each in self.pipeline.stages if each.name in self.markers])
+            self._follow_changed_data()
         if reason:
             log(f"omitted. {reason}")
             self.statuses[stage.name], self.markers[stage.name] = OMITTED, {"output": OMITTED, "seconds": 0.0}
             return
 
-        pinned = apply_overrides(stage)
-        task = self.tasks[index] if pinned is stage else resolve_task(pinned)
+        if stage.condition is not None and stage.condition.key == IF_FALLS_SHORT:
+            log("The responses are not clearly like the good ones yet. Ctrl-C leaves the best model so far.")
+
+        current = skip_worse_start(apply_overrides(stage))
+        task = self.tasks[index] if current == self.tasks[index].stage else resolve_task(current)
         with prefix_errors(stage):
             self.statuses[stage.name], self.markers[stage.name] = self._update(task, processes, log)
+            if stage.keep_if_better:
+                self._follow_changed_data()  # The decision reads the data again.
+                log(describe_decision(settle_stage(stage)))
+
+    def _follow_changed_data(self) -> None:
+        self.data.follow_changes([each for each in self.pipeline.stages if each.name in self.markers])
 
     def _update(
         self, task: Task, processes: WorkerPool | None, log: Callable[[str], None]
@@ -212,7 +244,7 @@ class _Execution:
         run.write_json(MARKER, marker)
 
         self._show_verdict(stage, log)
-        log(f"{seconds:.{0 if seconds >= 10 else 1}f} s")
+        log(messages.RoutineText(f"{seconds:.{0 if seconds >= 10 else 1}f} s"))
         return status, marker
 
     def _withdraw_summary(self) -> None:
@@ -239,20 +271,16 @@ class _Execution:
         if stage.verb == "train" and (verdict := read_json(RunDirectory(stage.folder).summary).get("verdict")):
             from fairlead.results.diagnostics.wording import format_headline, format_verdict
 
-            log(format_verdict(verdict) if self.result_stage is None else format_headline(verdict))
+            log(
+                format_verdict(verdict) if self.result_stage is None else messages.RoutineText(format_headline(verdict))
+            )
         if stage.verb == "baselines":
             log(read_json(stage.folder / "baselines.json")["verdict"])
 
 
 def _decide_omission(stage: PipelineStage) -> str | None:
     """Return why a stage does not run, if it does not, and record that for the later stages."""
-    reason = None
-    if stage.condition is not None:
-        from fairlead.results.diagnostics.doubts import find_reward_failure
-
-        failure = find_reward_failure(stage.home / stage.condition.reward)
-        if stage.condition.must_work != (failure is None):
-            reason = failure or "The reward model beats chance and the length rule."
+    reason = None if stage.condition is None else _explain_unmet(stage.condition, stage.home)
 
     with _OMITTED_LOCK:
         omitted = read_omitted(stage.home)
@@ -263,6 +291,20 @@ def _decide_omission(stage: PipelineStage) -> str | None:
         if omitted.pop(stage.name, None) != reason:
             RunDirectory(stage.home).write_json(OMITTED_FILE, omitted | ({stage.name: reason} if reason else {}))
     return reason
+
+
+def _explain_unmet(condition: Condition, home: Path) -> str | None:
+    """Return why a condition does not hold, or None if it holds."""
+    from fairlead.results.diagnostics.doubts import find_reward_failure
+
+    if condition.key == IF_FALLS_SHORT:
+        decision = read_decision(home / condition.stage)
+        return None if decision is None or decision.falls_short else "The responses are already like the good ones."
+
+    failure = find_reward_failure(home / condition.stage)
+    if condition.key == IF_REWARD_WORKS:
+        return failure
+    return None if failure else "The reward model beats chance and the length rule."
 
 
 def _summarise(
@@ -284,6 +326,8 @@ def _summarise(
         },
     }
     for stage in (stage for stage in finished if statuses[stage.name] != OMITTED):
+        if (decision := read_decision(stage.folder)) is not None:
+            summary["stages"][stage.name]["decision"] = describe_decision(decision)
         if stage.verb == "result":
             summary = read_json(stage.folder / "summary.json") | summary
         if stage.verb == "evaluate":

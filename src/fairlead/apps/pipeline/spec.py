@@ -29,8 +29,12 @@ WRITES_FILE = ("generate", "score", "select")
 MAKES_FOLDER = ("prepare", "merge")
 """Commands that create their folder atomically and recognise a folder that they created earlier."""
 SEEDLESS = ("merge", "result", "report", "score")
-CONDITIONS = {"if_reward_works": True, "if_reward_fails": False}
-"""Keys that make a stage depend on whether an earlier reward model beats chance and the length rule."""
+IF_REWARD_WORKS = "if_reward_works"
+IF_REWARD_FAILS = "if_reward_fails"
+IF_FALLS_SHORT = "if_falls_short"
+CONDITIONS = (IF_REWARD_WORKS, IF_REWARD_FAILS, IF_FALLS_SHORT)
+"""Keys that make a stage depend on what an earlier one has achieved."""
+KEEP_IF_BETTER = "keep_if_better"
 RUN_NAMES = {"model", "evaluation", "metrics", "samples", "heldout", "alarms"}
 """Names that a run uses, which the stages of a pipeline with a `result` therefore cannot have."""
 OWN_KEYS = ("name", "directory", "seed", "stages")
@@ -50,9 +54,10 @@ _NAME = re.compile(r"[A-Za-z0-9][\w-]*")
 
 
 class Condition(NamedTuple):
-    reward: str
-    """The name of the stage that trains the reward model."""
-    must_work: bool
+    key: str
+    """One of `CONDITIONS`."""
+    stage: str
+    """The name of the earlier stage that it is about."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +78,8 @@ class PipelineStage:
     round: int | None = None
     """For a repeated stage, the number of its round, counted from 0."""
     condition: Condition | None = None
+    keep_if_better: bool = False
+    """Whether the pipeline passes over the stage's model unless it is better than its start."""
 
     @property
     def folder(self) -> Path:
@@ -337,7 +344,10 @@ def _parse_stage(
     subject = _substitute(spec.pop(command), lookup)
     condition = _pop_condition(spec, scope, location)
     if condition is not None:
-        upstream[condition.reward] = None
+        upstream[condition.stage] = None
+    keep_if_better = spec.pop(KEEP_IF_BETTER, False) if command == "train" else False
+    if not isinstance(keep_if_better, bool):
+        raise ConfigError(f"{location}: {KEEP_IF_BETTER}={keep_if_better!r} is invalid", hint="use true or false")
     settings: dict[str, Any] = {}
     for key, value in flatten(spec).items():
         settings[key] = _substitute(value, lookup)
@@ -360,7 +370,7 @@ def _parse_stage(
             f"{location}: run.* cannot be set inside a stage, because the run is named after the stage",
             hint="set name=... and directory=... to choose the pipeline's folder",
         )
-    return PipelineStage(name, command, subject, settings, tuple(upstream), home, number, condition)
+    return PipelineStage(name, command, subject, settings, tuple(upstream), home, number, condition, keep_if_better)
 
 
 def _pop_condition(spec: dict[str, Any], scope: _Scope, location: str) -> Condition | None:
@@ -373,7 +383,10 @@ def _pop_condition(spec: dict[str, Any], scope: _Scope, location: str) -> Condit
     runs = {name: stage.name for name, stage in scope.earlier.items() if stage.verb == "train"}
     if str(name) not in runs:
         raise ConfigError(f"{location}: {key}={name!r} is not an earlier train stage", hint=suggest(str(name), runs))
-    return Condition(runs[str(name)], CONDITIONS[key])
+    if key == IF_FALLS_SHORT and not scope.earlier[str(name)].keep_if_better:
+        hint = f"add {KEEP_IF_BETTER}: true to {name}"
+        raise ConfigError(f"{location}: {key}={name!r} names a stage whose responses are not measured", hint=hint)
+    return Condition(key, runs[str(name)])
 
 
 def _resolve_runs(command: str, subject: Any, settings: dict[str, Any], scope: _Scope, location: str) -> list[str]:

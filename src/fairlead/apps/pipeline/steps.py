@@ -6,13 +6,13 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from itertools import dropwhile
+from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json
 from fairlead.apps.pipeline.shared_split import follow_earlier_split
-from fairlead.apps.pipeline.spec import BEGINNING, PipelineStage, nest, read_pipeline
+from fairlead.apps.pipeline.spec import BEGINNING, IF_REWARD_WORKS, PipelineStage, nest, read_pipeline
 from fairlead.config.files import suggest
 from fairlead.config.resolve import ResolvedRecipe, load_recipe
 from fairlead.errors import ConfigError
@@ -231,22 +231,22 @@ def _list_later_stages(present: PipelineStage) -> list[LaterStage]:
     from fairlead.run.data import LaterStage
 
     pipeline = read_pipeline(present.home / "pipeline.yaml", folder=present.home)
-    stages = pipeline.numbered_stages if pipeline.is_alignment else []
-    stages = list(dropwhile(lambda stage: stage.name != present.name, stages))
-    if not stages or stages[0].condition is not None:  # Of two alternative stages, only one runs.
+    if not pipeline.is_alignment:
         return []
 
-    own = stages[0].settings  # Unlike those of `present`, they do not name a pinned copy of the data.
-    models = [own.get("model.path"), str(present.folder)]
+    stages = pipeline.numbered_stages
+    own, *later = dropwhile(lambda stage: stage.name != present.name, stages)  # `present` may name pinned data.
+    # A reward model is expected to work. Any other condition says that its stage is only a reserve.
+    expected = takewhile(lambda stage: stage.condition is None or stage.condition.key == IF_REWARD_WORKS, later)
+    policies = {pipeline.content["about"]["model"], *(str(stage.folder) for stage in stages)}
+
+    def has_same_inputs(stage: PipelineStage) -> bool:
+        models = {each.settings.get("model.path") for each in (own, stage)}
+        return stage.settings.get("data.path") == own.settings.get("data.path") and models <= policies
+
     return [
-        LaterStage(
-            stage.name,
-            _resolve(stage.subject, stage.settings).recipe,
-            has_same_inputs=stage.settings.get("data.path") == own.get("data.path")
-            and stage.settings.get("model.path") in models,
-            is_fallback=stage.condition is not None and not stage.condition.must_work,
-        )
-        for stage in stages[1:]
+        LaterStage(stage.name, _resolve(stage.subject, stage.settings).recipe, has_same_inputs(stage))
+        for stage in expected
     ]
 
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+from fairlead.apps.pipeline.decisions import skip_worse_start
 from fairlead.apps.pipeline.spec import PipelineStage, require_inputs
 from fairlead.apps.pipeline.steps import STAGE_RESOLVERS
 from fairlead.config.resolve import ResolvedRecipe
@@ -25,6 +26,7 @@ class Task:
 def resolve_task(stage: PipelineStage) -> Task:
     """Raises ConfigError for invalid or missing settings, and DataError for missing files."""
     with prefix_errors(stage):
+        stage = skip_worse_start(stage)
         settings, call, *resolved = STAGE_RESOLVERS[stage.verb](stage)
         require_inputs(settings, stage.home)
         return Task(stage, settings, call, *resolved)

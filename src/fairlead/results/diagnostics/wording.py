@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import html
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SET_NAMES
@@ -14,6 +14,7 @@ from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text,
 from fairlead.utils.sanitize import escape_control_characters
 
 MAX_EXAMPLE_CHARACTERS = 200
+MAX_BRIEF_CHARACTERS = 100
 METRIC_LABELS = {"kl": "KL in nats", "length": "length in tokens", "finished": "share of responses that end"}
 COVERAGE_LABELS = {
     GREEDY: "greedy responses",
@@ -118,13 +119,13 @@ def _list_examples(verdict: Mapping[str, Any]) -> list[dict[str, str]]:
     return [_shorten_example(example) for example in examples]
 
 
-def _shorten_example(example: object) -> dict[str, str]:
-    return {key: _shorten(as_text(as_mapping(example).get(key))) for key in ("prompt", "before", "after")}
+def _shorten_example(example: object, limit: int = MAX_EXAMPLE_CHARACTERS) -> dict[str, str]:
+    return {key: _shorten(as_text(as_mapping(example).get(key)), limit) for key in ("prompt", "before", "after")}
 
 
-def _shorten(text: str) -> str:
+def _shorten(text: str, limit: int) -> str:
     text = " ".join(escape_control_characters(text).split())
-    return text if len(text) <= MAX_EXAMPLE_CHARACTERS else f"{text[:MAX_EXAMPLE_CHARACTERS]} ..."
+    return text if len(text) <= limit else f"{text[:limit]} ..."
 
 
 def _format_figures(figures: Mapping[str, Any]) -> list[str]:
@@ -159,11 +160,7 @@ def format_details(verdict: Mapping[str, Any]) -> list[str]:
     lines = [format_change(as_mapping(figures)) for figures in as_list(verdict.get("other_metrics"))]
     lines += [as_text(verdict.get("cause") or ""), as_text(as_mapping(verdict.get("selection")).get("text", ""))]
     lines += [escape_control_characters(as_text(change.get("text"))) for change in _list_changes(verdict)]
-    for example in _list_examples(verdict):
-        lines += [
-            f"Example: {example['prompt']}",
-            *(f"  {key}: {example[key] or '(empty)'}" for key in ("before", "after")),
-        ]
+    lines += _format_examples(_list_examples(verdict))
     lines += [*_format_checks(verdict), *_list_objective(verdict)]
     lines += [f"Warning: {text}" for text in as_list(verdict.get("warnings"))]
     if verdict.get("full_check"):
@@ -171,6 +168,26 @@ def format_details(verdict: Mapping[str, Any]) -> list[str]:
     if verdict.get("salvage"):
         lines.append(f"To search the kept checkpoints and weaker updates: {verdict['salvage']}")
     return [line for line in lines if line]
+
+
+def _format_examples(examples: Sequence[Mapping[str, str]]) -> Iterator[str]:
+    for example in examples:
+        yield f"Example: {example['prompt']}"
+        yield from (f"  {key}: {example[key] or '(empty)'}" for key in ("before", "after"))
+
+
+def format_brief_verdict(verdict: Mapping[str, Any], examples: Sequence[Row]) -> str:
+    """Format the result, its cause, its warnings and two examples. One of them shows the damage, if there is any."""
+    damaged = as_list(as_mapping(verdict.get("responses")).get("examples"))[:1]
+    shown = [_shorten_example(example, MAX_BRIEF_CHARACTERS) for example in [*damaged, *examples][:2]]
+    lines = [
+        f"verdict: {format_headline(verdict)}",
+        as_text(verdict.get("cause") or ""),
+        *_format_examples(shown),
+        *(f"Warning: {text}" for text in as_list(verdict.get("warnings"))),
+        f"Try next: {verdict.get('next')}",
+    ]
+    return "\n  ".join(filter(None, lines))
 
 
 def format_verdict(verdict: Mapping[str, Any]) -> str:

@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from fairlead.images.markers import hide_markers
+from fairlead.results.diagnostics import damage
+from fairlead.results.diagnostics.changes import build_example
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.numbers import duration, number
 from fairlead.results.diagnostics.outcome import Verdict, read_verdict
@@ -22,8 +24,9 @@ from fairlead.results.diagnostics.runs import (
     get_total_seconds,
     read_run,
 )
-from fairlead.results.diagnostics.wording import format_verdict
+from fairlead.results.diagnostics.wording import format_brief_verdict, format_verdict
 from fairlead.results.report.samples import extract_prompts
+from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.phases import PREFIX
 from fairlead.utils import system
 from fairlead.utils.sanitize import escape_control_characters
@@ -51,6 +54,22 @@ def format_run_summary(folder: Path, width: int | None = None) -> str:
     )
     paragraphs = ["\n".join(lines) for lines in sections]
     return "\n\n".join(paragraph for paragraph in paragraphs if paragraph)
+
+
+def format_brief_summary(folder: Path) -> str:
+    """Summarise a pipeline's result: its time, its verdict, two examples and the next command."""
+    run = read_run(folder)
+    verdict = format_brief_verdict(as_mapping(run.summary.get("verdict")), _list_changed_responses(folder))
+    return "\n".join([*_format_model(run), escape_control_characters(verdict)])
+
+
+def _list_changed_responses(folder: Path) -> list[Row]:
+    """Return the greedy responses that training has changed. Those to held-out prompts come first."""
+    if not (folder / damage.FILE_NAME).is_file():
+        return []
+    record = RunDirectory(folder).read_json(damage.FILE_NAME)
+    pairs = zip(*(record[side].get(damage.GREEDY, []) for side in ("start", "model")), strict=True)
+    return [build_example(before, after) for before, after in pairs if before["checksum"] != after["checksum"]]
 
 
 def format_evaluation_summary(folders: Sequence[Path], width: int | None = None) -> str:

@@ -1,4 +1,4 @@
-"""Finds the settings that would make a long run much shorter: another method, fewer rows or fewer steps."""
+"""Finds the settings that would make a long run much shorter: fewer rows or fewer steps."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from fairlead.config.automatic import is_pending, replace_chosen
-from fairlead.results.diagnostics.callers import Caller, find_free_name, format_settings
+from fairlead.results.diagnostics.callers import Caller
 from fairlead.run.cost.forecast import Forecast, Workload
 from fairlead.run.defaults import choose_heldout_size
 
@@ -25,22 +25,13 @@ Choice = tuple[str, Forecast]
 def list_cheaper_choices(forecast: Forecast, caller: Caller) -> dict[str, float]:
     """Return the mildest choice of each kind that saves enough, with its seconds."""
     choices: dict[str, float] = {}
-    for kind in (_replace_method, _limit_rows, _limit_steps):
+    for kind in (_limit_rows, _limit_steps):
         totals = {change: cheaper.total for change, cheaper in kind(forecast, caller)}
         useful = [change for change, seconds in totals.items() if seconds <= MAX_SHARE * forecast.total]
         if useful:
             change = next((each for each in useful if totals[each] < LONG_SECONDS), useful[-1])
             choices[change] = totals[change]
     return choices
-
-
-def _replace_method(forecast: Forecast, caller: Caller) -> Iterator[Choice]:
-    """The offline method that `align` keeps in reserve needs no reward model, and samples nothing in training."""
-    kept = [each for each in forecast.planned if each.is_policy and not each.is_online]
-    for fallback in (each for each in forecast.workloads if each.is_fallback):
-        workloads = [*kept, replace(fallback, is_fallback=False)]
-        change = {"method": fallback.name, "run.name": find_free_name(caller.folder.parent)}
-        yield format_settings(change), replace(forecast, workloads=workloads)
 
 
 def _limit_rows(forecast: Forecast, caller: Caller) -> Iterator[Choice]:
@@ -65,7 +56,7 @@ def _keep_share(workload: Workload, share: float) -> Workload:
 
 def _limit_steps(forecast: Forecast, caller: Caller) -> Iterator[Choice]:
     """Only the last stage is shortened, because it depends on what the others have learned."""
-    last = forecast.planned[-1]
+    last = forecast.workloads[-1]
     last_caller = replace(caller, folder=caller.folder.with_name(last.name))
     for limit in (each for each in STEP_LIMITS if each < forecast.estimate(last).num_steps):
         shorter = replace(last, job=replace(last.job, recipe=replace_chosen(last.job.recipe, {"train.steps": limit})))

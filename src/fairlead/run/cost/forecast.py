@@ -42,7 +42,6 @@ class Workload:
     data: DataSize
     requested: Recipe
     """The recipe before its automatic sizes were chosen."""
-    is_fallback: bool = False
 
     def resize(self, data: DataSize) -> Workload:
         """Return the stage with other data, and with the automatic sizes that follow from them."""
@@ -83,14 +82,10 @@ class Forecast:
         return self.estimate(self.workloads[0])
 
     @property
-    def planned(self) -> list[Workload]:
-        return [each for each in self.workloads if not each.is_fallback]
-
-    @property
     def total(self) -> float:
-        durations = [self.estimate(each) for each in self.planned]
+        durations = [self.estimate(each) for each in self.workloads]
         seconds = sum(each.total for each in durations)
-        if sum(each.is_policy for each in self.planned) > 1:  # The last model is also compared with the first.
+        if sum(each.is_policy for each in self.workloads) > 1:  # The last model is also compared with the first.
             seconds += durations[-1].check
         return seconds
 
@@ -114,7 +109,7 @@ def _measure(stage: RunContext, requested: Recipe, later_stages: Sequence[LaterS
     own = Workload(stage.folder.name, Job(stage.recipe, stage.objects), _measure_data(stage), requested)
     comparable = [each for each in later_stages if each.has_same_inputs]
     workloads = [own, *(_build_later_workload(stage, own.data, each) for each in comparable)]
-    unknown_stages = [each.name for each in later_stages if not each.has_same_inputs and not each.is_fallback]
+    unknown_stages = [each.name for each in later_stages if not each.has_same_inputs]
 
     row_tokens = round(own.data.prompt_tokens + own.data.response_tokens)
     step_tokens = row_tokens * stage.recipe.train.batch_size * (stage.recipe.common.num_samples or 1)
@@ -188,7 +183,7 @@ def _build_later_workload(stage: RunContext, own: DataSize, later: LaterStage) -
         num_rows, num_heldout = round(growth * own.num_rows), round(growth * own.num_heldout)
         data = DataSize(num_rows, num_heldout, own.prompt_tokens, own.response_tokens, 2 if record is Preference else 1)
 
-    return Workload(later.name, Job(recipe), data, recipe, later.is_fallback).resize(data)
+    return Workload(later.name, Job(recipe), data, recipe).resize(data)
 
 
 def _set_sampled_lengths(stage: RunContext, workloads: Sequence[Workload], machine: Machine) -> list[Workload]:

@@ -86,9 +86,9 @@ def describe_forecast(forecast: Forecast, caller: Caller, finished_steps: int | 
         "evaluations": left.evaluations,
         "the check": left.check,
     }
-    if len(forecast.planned) > 1:
-        parts = {each.name: forecast.estimate(each).total for each in forecast.planned}
-        parts[forecast.planned[0].name] = left.total
+    if len(forecast.workloads) > 1:
+        parts = {each.name: forecast.estimate(each).total for each in forecast.workloads}
+        parts[forecast.workloads[0].name] = left.total
     details = ", ".join(f"{name} {format_roughly(seconds)}" for name, seconds in parts.items() if seconds)
     lines = [f"{title}: about {format_roughly(total)} ({details}){ending}"]
     if total >= LONG_SECONDS and finished_steps is None:
@@ -98,7 +98,7 @@ def describe_forecast(forecast: Forecast, caller: Caller, finished_steps: int | 
 
 def _list_omitted(forecast: Forecast) -> list[str]:
     """Return the parts of the run that the estimate does not include."""
-    job = next((each.job for each in forecast.planned if each.is_online), forecast.planned[0].job)
+    job = next((each.job for each in forecast.workloads if each.is_online), forecast.workloads[0].job)
     common = job.recipe.common
     has_tools = any(job.objects.get(name) or getattr(job.recipe.settings, name, None) for name in EPISODE_SETTINGS)
     omitted = {

@@ -19,7 +19,7 @@ from fairlead.run.memory.sizes import total
 from fairlead.run.memory.texts import tokenize_sample
 from fairlead.run.memory.tree import Node, iter_tree_lines
 from fairlead.types import Algorithm
-from fairlead.utils.messages import WarningText
+from fairlead.utils.messages import RoutineText, WarningText
 
 RULE_OF_THUMB_MIN_PARAMETERS = 10**9
 """The minimum number of parameters for which the rule of thumb is shown."""
@@ -35,11 +35,12 @@ def summary(plan: Plan) -> list[str]:
     if plan.gathered:
         weights += " on each rank"
 
-    messages = [
+    sizes = [
         f"model: {plan.architecture}, {plan.layers} layers, {base.parameters:,} parameters ({weights})",
         f"trainable: {plan.trainable:,} of {plan.parameters:,} parameters ({plan.share:.4%}; {trained_roles})",
         f"memory: {describe_peak(plan)}",
     ]
+    messages: list[str] = list(map(RoutineText, sizes))
     if plan.adjusted:
         settings = " ".join(f"{key}={str(value).lower()}" for key, value in plan.adjusted.items())
         messages.append(f"to fit in memory, the run uses {settings}")

@@ -1,0 +1,27 @@
+"""One training stage of a plan, before the user's settings are added to it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from fairlead.apps.align.survey import Kind
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    name: str
+    """The name of the stage, which is also that of its recipe."""
+    reason: str
+    settings: dict[str, Any] = field(default_factory=dict[str, Any])
+    """Only a setting that names this stage overrides these."""
+    defaults: dict[str, Any] = field(default_factory=dict[str, Any])
+    """A setting for all stages overrides these too."""
+    conditions: dict[str, Any] = field(default_factory=dict[str, Any])
+    """The keys of a pipeline that decide whether the stage runs, and whether its model is kept."""
+    start: str | None = None
+    """The stage whose model it continues. By default, that is SFT if the plan has it."""
+
+
+def build_reward_stage(kind: Kind, reason: str) -> Stage:
+    return Stage("reward", reason, {} if kind is Kind.COMPARISONS else {"reward.loss": "binary"})

@@ -1,0 +1,105 @@
+"""Tells good responses from bad ones by their wording and length, as a file of feedback labels them.
+
+It is kernel ridge regression on TF-IDF vectors. That takes seconds, needs no model, and knows no language's words. It
+sees a form, a tone or a subject, but not whether a statement is true.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+NUM_FOLDS = 10
+SHINGLE_BYTES = (4, 7)
+"""In UTF-8, these are a part of a word and one or two words in most scripts, whether or not they have spaces."""
+EDGE_BYTES = 500
+"""Only this much of each end of a long text is read."""
+RIDGE = 1.0
+SHAPE_WEIGHT = 0.25
+"""Two responses often have the same length, but their wording rarely has a higher cosine than this."""
+
+Array = NDArray[np.float64]
+
+
+class Exchange(NamedTuple):
+    prompt: str
+    response: str
+
+
+def score_responses(examples: Sequence[Exchange], labels: Sequence[bool], others: Sequence[Exchange]) -> Array:
+    """Return a score for each of the examples, and then for each of the others. A good response scores above 0.
+
+    No score comes from a classifier that has seen an example with the same prompt.
+    """
+    exchanges = [*examples, *others]
+    kernel = _build_kernel(exchanges, len(examples))
+    folds = np.array([zlib.crc32(each.prompt.encode(errors="replace")) % NUM_FOLDS for each in exchanges])
+
+    # Good and bad responses count equally, however many there are of each.
+    is_good = np.array(labels)
+    targets = np.where(is_good, 1.0, -1.0)
+    weights = 0.5 / np.where(is_good, is_good.mean(), 1 - is_good.mean())
+
+    scores = np.zeros(len(exchanges))
+    for fold in range(NUM_FOLDS):
+        seen = np.flatnonzero(folds[: len(examples)] != fold)
+        scored = np.flatnonzero(folds == fold)
+        coefficients = np.linalg.solve(kernel[np.ix_(seen, seen)] + np.diag(RIDGE / weights[seen]), targets[seen])
+        scores[scored] = kernel[np.ix_(scored, seen)] @ coefficients
+    return scores
+
+
+def _build_kernel(exchanges: Sequence[Exchange], num_examples: int) -> Array:
+    """Return the similarity of every exchange to each of the first ``num_examples``."""
+    prompts = [_list_shingles(each.prompt) for each in exchanges]
+    responses = [_list_shingles(each.response) for each in exchanges]
+
+    # The product lets a response be good for one subject and bad for another, as a refusal may be.
+    wording = _measure_cosines(responses, num_examples)
+    subject = _measure_cosines(prompts, num_examples)
+
+    log_lengths = np.log1p([len(each.response) for each in exchanges])
+    overlaps = np.array([len({*own} & {*prompt}) / len(own) for own, prompt in zip(responses, prompts, strict=True)])
+    shape = _measure_closeness(log_lengths, num_examples) * _measure_closeness(overlaps, num_examples)
+
+    return 1 + wording * (1 + subject) + SHAPE_WEIGHT * shape
+
+
+def _measure_closeness(values: Array, num_examples: int) -> Array:
+    """This is a Gaussian kernel, so that a value far from those of all examples says nothing.
+
+    The good responses may be a little longer only because they have a greeting. A very long one is not good for that.
+    """
+    examples = values[:num_examples]
+    distances = np.subtract.outer(values, examples) / (examples.std() or 1.0)
+    return np.exp(-(distances**2) / 2)
+
+
+def _measure_cosines(texts: Sequence[list[bytes]], num_examples: int) -> Array:
+    from scipy.sparse import csr_array
+
+    columns: dict[bytes, int] = {}
+    rows = [[columns.setdefault(shingle, len(columns)) for shingle in text] for text in texts]
+    offsets = np.cumsum([0, *map(len, rows)])
+    presence = csr_array((np.ones(offsets[-1]), np.concatenate(rows), offsets))
+
+    # A shingle of a single example cannot carry over to a new response, and would only dilute the others.
+    num_containing = presence[:num_examples].sum(axis=0)
+    rarity = 1 + np.log((1 + num_examples) / (1 + num_containing))
+    vectors = csr_array(presence * np.where(num_containing > 1, rarity, 0.0))
+
+    norms = np.sqrt((vectors**2).sum(axis=1)).clip(min=1.0)
+    products = (vectors @ vectors[:num_examples].T).toarray()
+    return products / np.outer(norms, norms[:num_examples])
+
+
+def _list_shingles(text: str) -> list[bytes]:
+    encoded = f"\n{' '.join(text.casefold().split())}\n".encode(errors="replace")
+    if len(encoded) > 2 * EDGE_BYTES:
+        encoded = encoded[:EDGE_BYTES] + encoded[-EDGE_BYTES:]
+    shingles = (encoded[start : start + size] for size in SHINGLE_BYTES for start in range(len(encoded)))
+    return list(dict.fromkeys(shingles))

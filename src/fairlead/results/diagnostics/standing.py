@@ -1,0 +1,68 @@
+"""Places the responses of a run's check between the bad and the good responses of a file of feedback."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from fairlead.results.diagnostics.classifier import Exchange, score_responses
+from fairlead.results.diagnostics.damage import GREEDY, SAMPLED, CheckRecord
+from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
+
+MIDPOINT = 0.5
+MIN_SHARE_IN_ORDER = 0.75
+"""The classifier must order this share of all pairs of a good and a bad example, which is halfway from chance to all.
+
+A weaker one has found only a small part of the preference, and a model can match that part without being good.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """A response scores from 0, if it is like the file's bad responses, to 1, if it is like the good ones."""
+
+    start: Estimate
+    model: Estimate
+    change: Estimate
+
+    @property
+    def direction(self) -> int:
+        return find_direction(self.change)
+
+    @property
+    def is_start_good(self) -> bool:
+        return self.start.is_above(MIDPOINT)
+
+    @property
+    def is_model_good(self) -> bool:
+        return self.model.is_above(MIDPOINT)
+
+    def describe(self) -> str:
+        return f"The likeness to the good responses went from {self.start.mean:.0%} to {self.model.mean:.0%}."
+
+
+def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], record: CheckRecord) -> Standing | None:
+    """Return None if wording and length do not tell the file's good responses from its bad ones."""
+    start, model = (
+        [Exchange(each["prompt"], each["answer"]) for name in (GREEDY, SAMPLED) for each in record[side].get(name, [])]
+        for side in ("start", "model")
+    )
+    is_good = np.array(labels)
+    if not model or is_good.all() or not is_good.any():
+        return None
+    scores = score_responses(examples, labels, [*start, *model])
+    example_scores, own_scores = np.split(scores, [len(examples)])
+
+    good_scores, bad_scores = example_scores[is_good], example_scores[~is_good]
+    share_in_order = np.greater.outer(good_scores, bad_scores).mean()
+    if share_in_order < MIN_SHARE_IN_ORDER:
+        return None
+
+    positions = (own_scores - bad_scores.mean()) / (good_scores.mean() - bad_scores.mean())
+    before, after = np.split(positions.clip(0, 1), 2)
+    prompts = [each.prompt for each in model]
+    return Standing(
+        estimate_mean(before, prompts), estimate_mean(after, prompts), estimate_change(before, after, prompts)
+    )
