@@ -13,8 +13,8 @@
   new: '        second = {"max_min": -1, "max_max": 1, "max_random": 2 + permutation(key, len(ranked) - 1)[0]}[way]'
 - name: 'algorithms/ppo.py, line 95: 1 -> 2'
   file: algorithms/ppo.py
-  old: '    explained = 1 - float(error.var() / returns[inside].var().clamp(min=1e-12)) if len(error) > 1 else 0.0'
-  new: '    explained = 2 - float(error.var() / returns[inside].var().clamp(min=1e-12)) if len(error) > 1 else 0.0'
+  old: '    return 1 - float(unexplained)'
+  new: '    return 2 - float(unexplained)'
 - name: 'algorithms/pretrain.py, line 22: True -> False'
   file: algorithms/pretrain.py
   old: '    return (Pass("policy", (Term("nll", "token", nll),), frozenset({"logprobs"}), same_weight_per_token=True),)'
@@ -57,8 +57,8 @@
   new: return logits if transform.temperature != 1.0 else logits.div_(transform.temperature)
 - name: 'ops/policy.py, line 55: * -> /'
   file: ops/policy.py
-  old: '    return 0.5 * loss'
-  new: '    return 0.5 / loss'
+  old: '    return 0.5 * torch.maximum(error, clipped_error)'
+  new: '    return 0.5 / torch.maximum(error, clipped_error)'
 - name: 'ops/preference.py, line 124: - -> +'
   file: ops/preference.py
   old: '    return -F.logsigmoid(beta * chosen) - F.logsigmoid(-beta * rejected)'

@@ -53,8 +53,8 @@
 
 - name: clip-higher is ignored
   file: ops/policy.py
-  old: objective = torch.minimum(ratio * advantages, ratio.clamp(1 - low, 1 + high) * advantages)
-  new: objective = torch.minimum(ratio * advantages, ratio.clamp(1 - low, 1 + low) * advantages)
+  old: "1 + high) * advantages\n    # The minimum"
+  new: "1 + low) * advantages\n    # The minimum"
 
 - name: the surrogate is descended
   file: ops/policy.py
@@ -78,18 +78,18 @@
 
 - name: the value loss takes the better of the two
   file: ops/policy.py
-  old: loss = torch.maximum(loss, (clipped - returns) ** 2)
-  new: loss = torch.minimum(loss, (clipped - returns) ** 2)
+  old: torch.maximum(error, clipped_error)
+  new: torch.minimum(error, clipped_error)
 
 - name: values are clipped around the returns
   file: ops/policy.py
-  old: clipped = old_values + (values - old_values).clamp(
-  new: clipped = returns + (values - returns).clamp(
+  old: (old_values + clipped_change - returns) ** 2
+  new: (values - returns).clamp(-value_clip_range, value_clip_range) ** 2
 
 - name: the value loss loses its half
   file: ops/policy.py
-  old: return 0.5 * loss
-  new: return loss
+  old: return 0.5 * torch.maximum(
+  new: return torch.maximum(
 
 - name: the score stands at the last column, not at the last token
   file: ops/returns.py
@@ -146,14 +146,14 @@
 
 - name: the baseline is the mean of all prompts
   file: ops/returns.py
-  old: centred = scores - scores.mean(1, keepdim=True)
-  new: centred = scores - scores.mean()
+  old: "scores.mean(1, keepdim=True)\n    if not scale:"
+  new: "scores.mean()\n    if not scale:"
   peers: 2
 
 - name: a group that scores alike is blown up
   file: ops/returns.py
-  old: return torch.where(std > rounding, centred / (std + epsilon).clamp(min=1e-8), 0.0)
-  new: return centred / (std + epsilon).clamp(min=1e-8)
+  old: return torch.where(scores_differ, standardised, 0.0)
+  new: return standardised
 
 - name: the temperature is dropped
   file: ops/logprobs.py
@@ -220,28 +220,24 @@
 
 - name: the pair of DPO is swapped
   file: ops/preference.py
-  old: |2-
-        logits = beta * (chosen - rejected)
-        return -(1
-  new: |2-
-        logits = beta * (rejected - chosen)
-        return -(1
+  old: "(chosen - rejected)\n    loss_if_correct = -F.logsigmoid(logits)\n    loss_if_flipped = -F.logsigmoid(-logits)\n    return"
+  new: "(rejected - chosen)\n    loss_if_correct = -F.logsigmoid(logits)\n    loss_if_flipped = -F.logsigmoid(-logits)\n    return"
 
 - name: label smoothing is dropped
   file: ops/preference.py
-  old: return -(1 - label_smoothing) * F.logsigmoid(logits) - label_smoothing * F.logsigmoid(-logits)
-  new: return -F.logsigmoid(logits)
+  old: return (1 - label_smoothing) * loss_if_correct + label_smoothing * loss_if_flipped
+  new: return loss_if_correct
   peers: 9
 
 - name: IPO aims at twice its margin
   file: ops/preference.py
-  old: return (chosen - rejected - 1 / (2 * beta)).square()
-  new: return (chosen - rejected - 1 / beta).square()
+  old: target_gap = 1 / (2 * beta)
+  new: target_gap = 1 / beta
 
 - name: robust DPO is not scaled
   file: ops/preference.py
-  old: return clean / (1 - 2 * label_smoothing)
-  new: return clean
+  old: return debiased / (1 - 2 * label_smoothing)
+  new: return debiased
 
 - name: KTO's sides are swapped
   file: ops/preference.py
@@ -260,7 +256,7 @@
 
 - name: the odds are the probability
   file: ops/preference.py
-  old: return logprobs - torch.log(-torch.expm1(logprobs))
+  old: return logprobs - log_complement
   new: return logprobs + 0.0
 
 - name: the forward KL of f-DPO is upside down
@@ -296,13 +292,13 @@
 
 - name: the reward's margin has the other sign
   file: ops/scores.py
-  old: else difference - margin
-  new: else difference + margin
+  old: difference = difference - margin
+  new: difference = difference + margin
 
 - name: a place of a ranking is drawn without itself
   file: ops/scores.py
-  old: (level[None] >= level[:, None])
-  new: (level[None] > level[:, None])
+  old: level[None] >= level[:, None]
+  new: level[None] > level[:, None]
 
 - name: centring pushes a pair together
   file: ops/scores.py
@@ -585,8 +581,8 @@
 
 - name: k3 as a loss descends the forward KL
   file: algorithms/shared/online/policy_loss.py
-  old: else ratio * k3(*pair)
-  new: else k3(*pair)
+  old: kl = ratio * k3(
+  new: kl = k3(
   peers: 4
 
 - name: the logged KL to the round's start is the other one
@@ -1233,7 +1229,7 @@
 
 - name: the rate grows until the last step
   file: run/interventions/kl_steering.py
-  old: ' and step < GROWTH_PHASE * evidence.num_steps'
+  old: ' and is_growth_phase'
   new: ''
 
 - name: old losses count as recent

@@ -44,19 +44,25 @@ def pair_loss(
     outputs: Outputs, batch: PreferenceBatch, *, name: str, settings: LossSettings, measures: bool
 ) -> tuple[Tensor, Metrics]:
     """Return the loss called ``name``, summed over pairs. The unit is ``pair``. ``measures`` adds the metrics."""
-    loss = LOSSES[name]
     ratios = transformed_log_ratios(outputs, batch, settings)
     chosen = ratios[batch.chosen]
     rejected = ratios[batch.rejected]
+
     offset = _compute_offset(batch, settings)
     if offset is not None:
+        # The offset is in the unit of rewards, and the loss multiplies log-ratios by beta to get those.
         chosen = chosen + offset / settings.beta
+
+    # A loss takes its own settings, and some take statistics that `prepare` has computed over the whole step.
+    loss = LOSSES[name]
     kwargs = {key: getattr(settings, key) for key in get_loss_settings(loss)}
     kwargs |= {key: batch.statistics[f"{name}/{key}"] for key in loss.statistics}
     losses = loss.function(chosen, rejected, **kwargs)
     if settings.weighting == "wpo":
         losses = losses * _compute_wpo_weights(outputs, batch)
-    metrics = pair_metrics(outputs, batch, settings.beta * ratios.detach()) if measures else {}
+
+    implicit_rewards = settings.beta * ratios.detach()
+    metrics = pair_metrics(outputs, batch, implicit_rewards) if measures else {}
     return losses.sum(), metrics
 
 

@@ -44,7 +44,9 @@ def estimate(
 
     advantages = group_advantages(rewards, scale=settings.scale == "group", epsilon=settings.scale_epsilon).flatten()
     if settings.scale in ("round", "per_reward"):
-        advantages = advantages / (rewards.std() + settings.scale_epsilon).clamp(min=1e-8)
+        # One divisor for all prompts does not magnify those whose responses hardly differ.
+        round_std = rewards.std() + settings.scale_epsilon
+        advantages = advantages / round_std.clamp(min=1e-8)
     return spread_advantages(advantages, experience, settings)
 
 

@@ -26,10 +26,14 @@ from fairlead.types import Algorithm, Call, Labelled, LabelledBatch, Mean, Metri
 def kto_term(outputs: Outputs, batch: LabelledBatch, *, settings: Settings) -> tuple[Tensor, Metrics]:
     """Return the loss summed over responses. The unit is ``sequence``."""
     ratios = log_ratios(outputs, batch)
+    # The KL is the reference point that a response must beat. The loss apo_zero uses 0 instead.
     kl = batch.statistics["kl"] if settings.loss == "kto" else ratios.new_zeros(())
     losses = kto(ratios, batch.label, kl, beta=settings.beta)
+
+    # The weights let a rare label count as much as a frequent one.
     weights = torch.full_like(losses, settings.undesirable_weight)
     weights[batch.label] = settings.desirable_weight
+
     metrics = label_metrics(outputs, batch, settings.beta * ratios.detach(), settings.beta * kl)
     return (weights * losses).sum(), {**metrics, "kl": Mean(float(kl), 1.0)}
 

@@ -57,16 +57,20 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
     assert experience.tokens.value_estimates is not None
     values = pad_responses(experience.tokens.value_estimates)
     inside = shaped.inside
+
     rewards = shaped.rewards
     if settings.group_baseline:
+        # Some prompts score much higher than others, which a value head learns only in a long run.
         rewards = shaped.subtract_group_means(experience.num_samples)
     if settings.whiten_rewards:
+        # Centring would add a constant to every token, and so reward or penalise length.
         rewards = whiten(rewards, inside, center=False)
+
     advantages, returns = gae(rewards, values, shaped.lengths, gamma=settings.gamma, gae_lambda=settings.gae_lambda)
-    error = returns[inside] - values[inside]
-    explained = 1 - float(error.var() / returns[inside].var().clamp(min=1e-12)) if len(error) > 1 else 0.0
     if settings.whiten_advantages:
+        # The returns stay as they are, because the values must predict them in the unit of the rewards.
         advantages = whiten(advantages, inside)
+
     return RoundTargets(
         {
             "advantages": shaped.ragged(advantages),
@@ -74,8 +78,16 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
             "values": experience.tokens.value_estimates,
             **loss_inputs(experience, settings),
         },
-        {"values/explained_variance": explained},
+        {"values/explained_variance": _measure_explained_variance(values[inside], returns[inside])},
     )
+
+
+def _measure_explained_variance(values: Tensor, returns: Tensor) -> float:
+    """Return the share of the variance of ``returns`` [N] that ``values`` [N] predict."""
+    if len(returns) < 2:
+        return 0.0
+    unexplained = (returns - values).var() / returns.var().clamp(min=1e-12)
+    return 1 - float(unexplained)
 
 
 def source(stage: RunContext[Settings]) -> RolloutSource:

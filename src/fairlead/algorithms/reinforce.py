@@ -13,8 +13,14 @@ from fairlead.rollout.collect import Experience
 
 def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Settings) -> RoundTargets:
     """Use each token's reward-to-go, including the KL penalty and whitened over the round, as its advantage."""
-    rewards = shaped.subtract_group_means(experience.num_samples) if settings.group_baseline else shaped.rewards
-    advantages = whiten(rewards_to_go(rewards, gamma=settings.gamma), shaped.inside)
+    rewards = shaped.rewards
+    if settings.group_baseline:
+        rewards = shaped.subtract_group_means(experience.num_samples)
+
+    # Without a value model, the mean return of the round is the baseline.
+    returns = rewards_to_go(rewards, gamma=settings.gamma)
+    advantages = whiten(returns, shaped.inside)
+
     tokens = {"advantages": shaped.ragged(advantages), **loss_inputs(experience, settings)}
     return RoundTargets(tokens, {}, compute_keep_mask(experience, settings))
 

@@ -18,7 +18,8 @@ def estimate(experience: Experience, shaped: ShapedRewards, *, settings: Setting
     rewards = shaped.rewards.sum(1)
     advantages = leave_one_out(rewards.view(-1, experience.num_samples)).flatten()
     if settings.normalize_advantages and len(advantages) > 1:
-        advantages = (advantages - advantages.mean()) / advantages.std().clamp(min=1e-8)
+        centred = advantages - advantages.mean()
+        advantages = centred / advantages.std().clamp(min=1e-8)
     return spread_advantages(advantages, experience, settings)
 
 

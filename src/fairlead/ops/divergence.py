@@ -26,8 +26,12 @@ def compute_divergence(student: Tensor, teacher: Tensor, beta: float) -> Tensor:
     def kl(first: Tensor, second: Tensor) -> Tensor:
         return (first.exp() * (first - second)).sum(1)
 
-    if beta in (0, 1):
-        return kl(student, teacher) if beta else kl(teacher, student)
+    # The Jensen-Shannon divergence vanishes at both ends, so they are defined by its scaled limits.
+    if beta == 0:
+        return kl(teacher, student)
+    if beta == 1:
+        return kl(student, teacher)
+
     mixture = torch.logaddexp(student + math.log(1 - beta), teacher + math.log(beta))
     return beta * kl(teacher, mixture) + (1 - beta) * kl(student, mixture)
 

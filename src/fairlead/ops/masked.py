@@ -29,7 +29,11 @@ def whiten(values: Tensor, mask: Tensor, *, center: bool = True) -> Tensor:
     count = mask.sum().clamp(min=1)
     mean = masked_sum(values, mask) / count
     variance = masked_sum((values - mean) ** 2, mask) / count
-    rounding = (16 * torch.finfo(values.dtype).eps * mean) ** 2
-    scale = torch.where(variance > rounding.clamp(min=1e-16), variance, torch.ones_like(variance)).rsqrt()
+
+    # Equal values still differ from their rounded mean. Scaling would turn that noise into a full-sized signal.
+    rounding_variance = (16 * torch.finfo(values.dtype).eps * mean) ** 2
+    values_differ = variance > rounding_variance.clamp(min=1e-16)
+    scale = torch.where(values_differ, variance, torch.ones_like(variance)).rsqrt()
+
     shifted = values - mean if center else values
     return torch.where(mask, shifted * scale, 0.0)

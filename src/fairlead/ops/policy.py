@@ -17,18 +17,28 @@ def clipped_surrogate(
     2025, equation 8). With ``dual_clip`` c > 1, the objective for a negative advantage is at least c * A (Ye et al.
     2020, equation 5).
     """
-    objective = torch.minimum(ratio * advantages, ratio.clamp(1 - low, 1 + high) * advantages)
+    unclipped = ratio * advantages
+    clipped = ratio.clamp(1 - low, 1 + high) * advantages
+    # The minimum removes the gain from moving beyond the range, but keeps the cost of moving the wrong way.
+    objective = torch.minimum(unclipped, clipped)
+
     if dual_clip is not None:
-        objective = torch.where(advantages < 0, torch.maximum(objective, dual_clip * advantages), objective)
+        # With a negative advantage, that cost grows with the ratio, and one token could dominate the step.
+        bounded = torch.maximum(objective, dual_clip * advantages)
+        objective = torch.where(advantages < 0, bounded, objective)
     return -objective
 
 
 def is_clipped(ratio: Tensor, advantages: Tensor, low: float, high: float, *, dual_clip: float | None = None) -> Tensor:
     """Return a bool mask of the elements at which `clipped_surrogate` is clipped, and so has no gradient."""
-    clipped = ratio.clamp(1 - low, 1 + high) * advantages < ratio * advantages
-    if dual_clip is not None:
-        clipped = clipped | ((advantages < 0) & (ratio > dual_clip))
-    return clipped
+    unclipped = ratio * advantages
+    clipped = ratio.clamp(1 - low, 1 + high) * advantages
+    is_beyond_range = clipped < unclipped
+    if dual_clip is None:
+        return is_beyond_range
+
+    is_beyond_dual_clip = (advantages < 0) & (ratio > dual_clip)
+    return is_beyond_range | is_beyond_dual_clip
 
 
 def cispo_loss(logprobs: Tensor, ratio: Tensor, advantages: Tensor, low: float, high: float) -> Tensor:
@@ -36,7 +46,8 @@ def cispo_loss(logprobs: Tensor, ratio: Tensor, advantages: Tensor, low: float, 
 
     Unlike in `clipped_surrogate`, a clipped token keeps a gradient (MiniMax, "MiniMax-M1", 2025, equations 4 and 5).
     """
-    return -ratio.detach().clamp(1 - low, 1 + high) * advantages * logprobs
+    weights = ratio.detach().clamp(1 - low, 1 + high)
+    return -weights * advantages * logprobs
 
 
 def token_ratio(logprobs: Tensor, behaviour_logprobs: Tensor) -> Tensor:
@@ -53,10 +64,15 @@ def sequence_ratio(logprobs: Tensor, behaviour_logprobs: Tensor, mask: Tensor, o
     ``number`` is the number of sequences.
     """
     lengths = torch.bincount(owner[mask], minlength=number)
-    mean = sequence_sums(logprobs - behaviour_logprobs, mask, owner, number) / lengths
+    mean_log_ratios = sequence_sums(logprobs - behaviour_logprobs, mask, owner, number) / lengths
+
+    # Each token takes the value of its whole response.
     log_ratio = torch.zeros_like(logprobs)
-    log_ratio[mask] = mean.detach()[owner[mask]]
-    return torch.exp(log_ratio + torch.where(mask, logprobs - logprobs.detach(), 0.0))
+    log_ratio[mask] = mean_log_ratios.detach()[owner[mask]]
+
+    # This is zero, but gives each token the gradient of its own log-probability, so that advantages may differ.
+    gradient_carrier = torch.where(mask, logprobs - logprobs.detach(), 0.0)
+    return torch.exp(log_ratio + gradient_carrier)
 
 
 def clipped_value_loss(
@@ -66,8 +82,11 @@ def clipped_value_loss(
 
     c is ``value_clip_range``. If it is None, the loss is 0.5 * (V - R)^2.
     """
-    loss = (values - returns) ** 2
-    if value_clip_range is not None:
-        clipped = old_values + (values - old_values).clamp(-value_clip_range, value_clip_range)
-        loss = torch.maximum(loss, (clipped - returns) ** 2)
-    return 0.5 * loss
+    error = (values - returns) ** 2
+    if value_clip_range is None:
+        return 0.5 * error
+
+    clipped_change = (values - old_values).clamp(-value_clip_range, value_clip_range)
+    clipped_error = (old_values + clipped_change - returns) ** 2
+    # As in the surrogate, the worse of the two counts, so that a value gains nothing by moving beyond the range.
+    return 0.5 * torch.maximum(error, clipped_error)

@@ -24,7 +24,9 @@ def dpo_sigmoid(chosen: Tensor, rejected: Tensor, *, beta: float, label_smoothin
     labels: Mitchell, "A note on DPO with noisy preferences" (2023).
     """
     logits = beta * (chosen - rejected)
-    return -(1 - label_smoothing) * F.logsigmoid(logits) - label_smoothing * F.logsigmoid(-logits)
+    loss_if_correct = -F.logsigmoid(logits)
+    loss_if_flipped = -F.logsigmoid(-logits)
+    return (1 - label_smoothing) * loss_if_correct + label_smoothing * loss_if_flipped
 
 
 def robust(chosen: Tensor, rejected: Tensor, *, beta: float, label_smoothing: float) -> Tensor:
@@ -33,8 +35,12 @@ def robust(chosen: Tensor, rejected: Tensor, *, beta: float, label_smoothing: fl
     Ray Chowdhury et al., "Provably Robust DPO" (2024), equation 12.
     """
     logits = beta * (chosen - rejected)
-    clean = -(1 - label_smoothing) * F.logsigmoid(logits) + label_smoothing * F.logsigmoid(-logits)
-    return clean / (1 - 2 * label_smoothing)
+    loss_if_correct = -F.logsigmoid(logits)
+    loss_if_flipped = -F.logsigmoid(-logits)
+
+    # Label smoothing adds the loss of the flipped label. Subtracting it instead cancels the flips in expectation.
+    debiased = (1 - label_smoothing) * loss_if_correct - label_smoothing * loss_if_flipped
+    return debiased / (1 - 2 * label_smoothing)
 
 
 def ipo(chosen: Tensor, rejected: Tensor, *, beta: float) -> Tensor:
@@ -42,7 +48,9 @@ def ipo(chosen: Tensor, rejected: Tensor, *, beta: float) -> Tensor:
 
     Azar et al., "A General Theoretical Paradigm to Understand Learning from Human Preferences" (2023), equation 17.
     """
-    return (chosen - rejected - 1 / (2 * beta)).square()
+    # Unlike the sigmoid loss, this has its minimum at a finite gap, even if the labels never disagree.
+    target_gap = 1 / (2 * beta)
+    return (chosen - rejected - target_gap).square()
 
 
 def hinge(chosen: Tensor, rejected: Tensor, *, beta: float) -> Tensor:
@@ -61,9 +69,10 @@ def exo(chosen: Tensor, rejected: Tensor, *, beta: float, label_smoothing: float
     logits = beta * (chosen - rejected)
     log_win = F.logsigmoid(logits)
     log_loss = F.logsigmoid(-logits)
-    return log_win.exp() * (log_win - math.log1p(-label_smoothing)) + log_loss.exp() * (
-        log_loss - math.log(label_smoothing)
-    )
+
+    win_term = log_win.exp() * (log_win - math.log1p(-label_smoothing))
+    loss_term = log_loss.exp() * (log_loss - math.log(label_smoothing))
+    return win_term + loss_term
 
 
 def nca(chosen: Tensor, rejected: Tensor, *, beta: float) -> Tensor:
@@ -81,7 +90,8 @@ def sppo_hard(chosen: Tensor, rejected: Tensor, *, beta: float) -> Tensor:
 
     Wu et al., "Self-Play Preference Optimization" (2024), equation 4.7, with win rates of 1 and 0.
     """
-    return (chosen - 0.5 / beta).square() + (rejected + 0.5 / beta).square()
+    target = 0.5 / beta
+    return (chosen - target).square() + (rejected + target).square()
 
 
 def cal_dpo(chosen: Tensor, rejected: Tensor, *, beta: float) -> Tensor:
@@ -147,6 +157,7 @@ def kto(log_ratios: Tensor, good: Tensor, kl: Tensor, *, beta: float) -> Tensor:
     Ethayarajh et al., "KTO: Model Alignment as Prospect Theoretic Optimization" (2024), equation 8.
     """
     margin = beta * (log_ratios - kl)
+    # 1 - s(x) equals s(-x), which keeps its precision when the loss is small.
     return torch.sigmoid(torch.where(good, -margin, margin))
 
 
@@ -157,7 +168,8 @@ def simpo(chosen: Tensor, rejected: Tensor, *, beta: float, gamma: float, alpha:
     alpha: Gupta et al., "AlphaPO" (2025), equation 5.
     """
     if alpha:
-        chosen, rejected = (-torch.expm1(-alpha * logprobs) / alpha for logprobs in (chosen, rejected))
+        chosen = -torch.expm1(-alpha * chosen) / alpha
+        rejected = -torch.expm1(-alpha * rejected) / alpha
     return -F.logsigmoid(beta * (chosen - rejected) - gamma)
 
 
@@ -171,8 +183,11 @@ def odds_ratio(chosen: Tensor, rejected: Tensor) -> Tensor:
 
 def log_odds(logprobs: Tensor) -> Tensor:
     """Return log(p / (1 - p)) with p = exp(logprobs). A probability that has rounded to 1 gets finite odds."""
-    logprobs = logprobs.clamp(max=-(torch.finfo(logprobs.dtype).tiny ** 0.5))
-    return logprobs - torch.log(-torch.expm1(logprobs))
+    # The gradient divides by 1 - p. The root of the smallest normal number keeps that quotient far from overflow.
+    max_logprob = -(torch.finfo(logprobs.dtype).tiny ** 0.5)
+    logprobs = logprobs.clamp(max=max_logprob)
+    log_complement = torch.log(-torch.expm1(logprobs))
+    return logprobs - log_complement
 
 
 def divergence_score(log_ratios: Tensor, divergence: Divergence, *, alpha: float = 1.0) -> Tensor:

@@ -18,9 +18,14 @@ def shaped_rewards(
     """
     inside = torch.arange(kl.shape[1], device=kl.device)[None] < lengths[:, None]
     rewards = torch.where(inside, -kl_coef * kl, 0.0)
+
+    # The score judges the whole response, so it arrives with the last token.
     rows = torch.arange(scores.shape[0], device=kl.device)
     rewards[rows, lengths - 1] += scores
-    return rewards if dense is None else rewards + torch.where(inside, dense, 0.0)
+
+    if dense is not None:
+        rewards = rewards + torch.where(inside, dense, 0.0)
+    return rewards
 
 
 def gae(rewards: Tensor, values: Tensor, lengths: Tensor, *, gamma: float, gae_lambda: float) -> tuple[Tensor, Tensor]:
@@ -34,23 +39,28 @@ def gae(rewards: Tensor, values: Tensor, lengths: Tensor, *, gamma: float, gae_l
     """
     steps = rewards.shape[1]
     inside = torch.arange(steps, device=rewards.device)[None] < lengths[:, None]
+    # The value of padding would otherwise reach the last token as its V_{t+1}.
     values = torch.where(inside, values, 0.0)
+
+    # From the end backwards, the sum is the recursion A_t = delta_t + gamma * lambda * A_{t+1}.
     advantages = torch.zeros_like(rewards)
     running = rewards.new_zeros(rewards.shape[0])
     next_values = torch.zeros_like(running)
-    for t in range(steps - 1, -1, -1):
+    for t in reversed(range(steps)):
         delta = rewards[:, t] + gamma * next_values - values[:, t]
         running = torch.where(inside[:, t], delta + gamma * gae_lambda * running, 0.0)
         advantages[:, t] = running
         next_values = values[:, t]
-    return advantages, torch.where(inside, advantages + values, 0.0)
+
+    returns = torch.where(inside, advantages + values, 0.0)
+    return advantages, returns
 
 
 def rewards_to_go(rewards: Tensor, *, gamma: float) -> Tensor:
     """Return sum_{k >= t} gamma^(k - t) r_k, for ``rewards`` [S, T] that are left-aligned and padded with zeros."""
     returns = torch.zeros_like(rewards)
     running = rewards.new_zeros(rewards.shape[0])
-    for t in range(rewards.shape[1] - 1, -1, -1):
+    for t in reversed(range(rewards.shape[1])):
         running = rewards[:, t] + gamma * running
         returns[:, t] = running
     return returns
@@ -62,7 +72,9 @@ def leave_one_out(scores: Tensor) -> Tensor:
     Ahmadian et al., "Back to Basics: Revisiting REINFORCE-Style Optimization" (2024), equation 8.
     """
     num_samples = scores.shape[1]
-    return (scores - scores.mean(1, keepdim=True)) * num_samples / (num_samples - 1)
+    centred = scores - scores.mean(1, keepdim=True)
+    # The mean of all K contains the response itself, which shrinks the difference by (K - 1) / K.
+    return centred * num_samples / (num_samples - 1)
 
 
 def group_advantages(scores: Tensor, *, scale: bool, epsilon: float = 0.0) -> Tensor:
@@ -76,9 +88,14 @@ def group_advantages(scores: Tensor, *, scale: bool, epsilon: float = 0.0) -> Te
     centred = scores - scores.mean(1, keepdim=True)
     if not scale:
         return centred
+
     std = scores.std(1, keepdim=True)
+    standardised = centred / (std + epsilon).clamp(min=1e-8)
+
+    # Equal scores still differ from their rounded mean. Scaling would turn that noise into full-sized advantages.
     rounding = 16 * torch.finfo(scores.dtype).eps * scores.abs().amax(1, keepdim=True)
-    return torch.where(std > rounding, centred / (std + epsilon).clamp(min=1e-8), 0.0)
+    scores_differ = std > rounding
+    return torch.where(scores_differ, standardised, 0.0)
 
 
 def decoupled_advantages(scores: Tensor, weights: Tensor, *, epsilon: float = 0.0) -> Tensor:

@@ -17,8 +17,12 @@ def bradley_terry(
     smoothing from Wang et al., "Secrets of RLHF in Large Language Models, Part II" (2024).
     """
     difference = chosen_scores - rejected_scores
-    difference = difference if margin is None else difference - margin
-    return -(1 - label_smoothing) * F.logsigmoid(difference) - label_smoothing * F.logsigmoid(-difference)
+    if margin is not None:
+        difference = difference - margin
+
+    loss_if_correct = -F.logsigmoid(difference)
+    loss_if_flipped = -F.logsigmoid(-difference)
+    return (1 - label_smoothing) * loss_if_correct + label_smoothing * loss_if_flipped
 
 
 def centring_loss(chosen_scores: Tensor, rejected_scores: Tensor) -> Tensor:
@@ -38,10 +42,14 @@ def plackett_luce(scores: Tensor, group: Tensor, level: Tensor, num_groups: int)
     Plackett (1975) and Luce (1959). For reward models, see Zhu et al., "Principled RLHF from Pairwise or K-wise
     Comparisons" (2023), equation 5.
     """
-    remaining = (group[:, None] == group[None]) & (level[None] >= level[:, None])
-    log_normalizer = torch.where(remaining, scores[None], -torch.inf).logsumexp(1)
-    last = torch.zeros_like(level).scatter_reduce(0, group, level, "amax", include_self=True)[group]
-    losses = torch.where(level < last, log_normalizer - scores, 0.0)
+    # Row i of these masks [S, S] has the responses that are left when response i is picked.
+    is_same_group = group[:, None] == group[None]
+    is_not_better = level[None] >= level[:, None]
+    log_normalizer = torch.where(is_same_group & is_not_better, scores[None], -torch.inf).logsumexp(1)
+
+    # The responses of the last rank are preferred to nothing, so they add no term.
+    last_levels = torch.zeros_like(level).scatter_reduce(0, group, level, "amax", include_self=True)
+    losses = torch.where(level < last_levels[group], log_normalizer - scores, 0.0)
     return scores.new_zeros(num_groups).index_add(0, group, losses)
 
 

@@ -40,8 +40,11 @@ class KLController:
 
     factor: float = 1.0
     distance: float = 0.0
+    """sqrt(KL) from the starting policy at the previous measurement."""
     recent_distance: float = 0.0
+    """A decaying sum of the distances that the intervals covered."""
     recent_rates: float = 0.0
+    """A sum of the factors of their steps, with the same decay."""
 
     def update(
         self,
@@ -66,19 +69,45 @@ class KLController:
         if not steps_taken:
             return
         if not math.isfinite(movement.kl + movement.round_kl):
-            self.factor = MIN_FACTOR
+            self.factor = MIN_FACTOR  # The policy is diverging.
             return
+
         distance = math.sqrt(max(movement.kl, 0.0))
-        decay = 1 - 1 / max(2.0, steps_left / steps_taken / 16)
+        speed = self._estimate_speed(distance, steps_taken, steps_left)
+
+        # The pace is the factor at which the run would cover its remaining distance in time.
+        distance_left = math.sqrt(budget) - distance
+        # Plan over at least two intervals, so that the rate does not jump near the end.
+        horizon = max(steps_left / LEAD, 2 * steps_taken)
+        paced = distance_left / (speed * horizon)
+        if saturates:
+            # Keep the initial rate for as long as the next two intervals stay far below the budget.
+            safe_distance = math.sqrt(FAR_SHARE * budget) - distance
+            safe_factor = safe_distance / (speed * 2 * steps_taken)
+            paced = max(paced, min(1.0, safe_factor))
+
+        # The KL of an interval grows with the square of the rate, so this factor would just fill the trust region.
+        round_kl = max(movement.round_kl, 1e-12)
+        trusted = self.factor * intervals * math.sqrt(MAX_ROUND_KL / round_kl)
+        trusted = max(trusted, MIN_TRUST_FACTOR)
+
+        growth = MAX_GROWTH ** max(1.0, intervals / 2) if may_grow else 1.0
+        ceiling = min(self.factor * growth, trusted, MAX_FACTOR, limit)
+
+        # The ceiling keeps training stable, so it takes precedence over the floor.
+        wanted = max(paced, floor)
+        self.factor = max(MIN_FACTOR, min(wanted, ceiling))
+
+    def _estimate_speed(self, distance: float, steps_taken: float, steps_left: float) -> float:
+        """Record the new ``distance`` from the start, and return the recent distance per step at a factor of 1."""
+        # One interval is noisy, so the average spans a sixteenth of the remaining ones, and at least two.
+        intervals_left = steps_left / steps_taken
+        window = max(2.0, intervals_left / 16)
+        decay = 1 - 1 / window
+
         self.recent_distance = decay * self.recent_distance + distance - self.distance
         self.recent_rates = decay * self.recent_rates + self.factor * steps_taken
         self.distance = distance
 
-        speed = max(self.recent_distance / self.recent_rates, 1e-9)
-        paced = (math.sqrt(budget) - distance) / (speed * max(steps_left / LEAD, 2 * steps_taken))
-        if saturates:  # Keep the initial rate for as long as the next two intervals stay far below the budget.
-            paced = max(paced, min(1.0, (math.sqrt(FAR_SHARE * budget) - distance) / (speed * 2 * steps_taken)))
-        trusted = self.factor * intervals * math.sqrt(MAX_ROUND_KL / max(movement.round_kl, 1e-12))
-        growth = MAX_GROWTH ** max(1.0, intervals / 2) if may_grow else 1.0
-        ceiling = min(self.factor * growth, max(trusted, MIN_TRUST_FACTOR), MAX_FACTOR)
-        self.factor = max(MIN_FACTOR, min(max(paced, floor), ceiling, limit))
+        # A policy may also move back towards its start, but the speed must stay positive to serve as a divisor.
+        return max(self.recent_distance / self.recent_rates, 1e-9)

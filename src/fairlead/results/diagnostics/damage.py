@@ -125,11 +125,16 @@ class DefectFinding:
 
     @property
     def excess(self) -> float:
-        return round(self.after - max(self.before, self.preferred or 0.0), 6)
+        """By how much the share exceeds that of both the starting model and the preferred responses."""
+        allowed = max(self.before, self.preferred or 0.0)
+        return round(self.after - allowed, 6)
 
     @property
     def margin(self) -> float:
-        return 1.0 if self.change.low is None or self.change.high is None else (self.change.high - self.change.low) / 2
+        """Half the width of the change's interval. Without an interval, any change is possible."""
+        if self.change.low is None or self.change.high is None:
+            return 1.0
+        return (self.change.high - self.change.low) / 2
 
     @property
     def possible_change(self) -> Estimate:
@@ -162,32 +167,59 @@ class ResponseAssessment:
 
 def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
     """Compare the responses of a model with those of the starting model."""
+    is_narrow = intent.is_verified or _teaches_narrow_task(record["preferred"], intent)
     findings: list[DefectFinding] = []
     doubtful: set[str] = set()
-    is_settled = False
-    is_narrow = intent.is_verified or _teaches_narrow_task(record["preferred"], intent)
     for name in record["model"]:
-        compared = _compare_set(record, name, is_narrow=is_narrow)
         is_better_overall = name in (GREEDY, SAMPLED) and _has_fewer_defects(record, name)
-        for finding in compared:
-            status = _weigh_rise(finding, record, intent, is_narrow=is_narrow, is_better_overall=is_better_overall)
-            if status in ("damage", "loss", "unverified"):
-                status = _find_excuse(finding, status, record, intent) or status
-            has_risen = finding.excess >= TOLERANCE and find_direction(finding.change) > 0
-            if has_risen:
-                finding = replace(finding, status=status)
-            elif status == "damage" and finding.excess >= max(TOLERANCE, 0.75 * finding.margin):
-                finding = replace(finding, status="suspected")
-            is_open = status == "damage" or (status in ("loss", "taught", "unverified") and not has_risen)
-            if is_open and finding.excess + finding.margin / 2 >= TOLERANCE:
+        for finding in _compare_set(record, name, is_narrow=is_narrow):
+            # What a rise would mean is decided first, and whether there is one afterwards.
+            meaning = _weigh_rise(finding, record, intent, is_narrow=is_narrow, is_better_overall=is_better_overall)
+            if meaning in ("damage", "loss", "unverified"):
+                meaning = _find_excuse(finding, meaning, record, intent) or meaning
+            findings.append(replace(finding, status=_decide_status(finding, meaning)))
+
+            if _needs_more_responses(finding, meaning):
                 doubtful.add(name)
                 if name == GREEDY and finding.defect in SCORED_DEFECTS:
                     doubtful.add(SCORED)
-            if finding.status == "damage" and finding.excess - finding.margin / 2 >= TOLERANCE:
-                is_settled = True
-            findings.append(finding)
+
+    # One certain damage decides the verdict, so more responses in any set would be wasted.
+    if any(map(_is_certain_damage, findings)):
+        doubtful.clear()
     findings.sort(key=lambda finding: -finding.excess)
-    return ResponseAssessment(findings, frozenset() if is_settled else frozenset(doubtful))
+    return ResponseAssessment(findings, frozenset(doubtful))
+
+
+def _has_risen(finding: DefectFinding) -> bool:
+    """Return whether the rise is both large enough to matter, and too large for chance."""
+    return finding.excess >= TOLERANCE and find_direction(finding.change) > 0
+
+
+def _decide_status(finding: DefectFinding, meaning: Status) -> Status:
+    """Return the status of a finding whose rise, if there is one, has this ``meaning``."""
+    if _has_risen(finding):
+        return meaning
+
+    # Three quarters of the margin are about 1.5 standard errors: no proof, but too much to call the model improved.
+    is_likely = finding.excess >= max(TOLERANCE, 0.75 * finding.margin)
+    if meaning == "damage" and is_likely:
+        return "suspected"
+    return "unchanged"
+
+
+def _needs_more_responses(finding: DefectFinding, meaning: Status) -> bool:
+    # Damage condemns the model, so it stays open until it is certain. A lesser finding is closed once it has risen.
+    is_lesser = meaning in ("loss", "taught", "unverified")
+    is_open = meaning == "damage" or (is_lesser and not _has_risen(finding))
+    # Half the margin is about one standard error. Within it, more responses could change the result.
+    may_reach_limit = finding.excess + finding.margin / 2 >= TOLERANCE
+    return is_open and may_reach_limit
+
+
+def _is_certain_damage(finding: DefectFinding) -> bool:
+    """Return whether damage would remain even if its excess were one standard error lower."""
+    return finding.status == "damage" and finding.excess - finding.margin / 2 >= TOLERANCE
 
 
 def _weigh_rise(
@@ -196,25 +228,37 @@ def _weigh_rise(
     """Return what it would mean if a defect had become clearly more frequent."""
     if finding.defect in intent.accepted or _is_taught(finding, record):
         return "accepted"
+
+    # Declining everyday requests is damage, unless nearly all of the demonstrations decline too.
     if finding.defect == "declining":
         shown = _measure_share(flag_defect(record["preferred"], "declining")) or 0.0
-        return "loss" if intent.imitates and shown >= NEARLY_ALL else "damage"
+        teaches_declining = intent.imitates and shown >= NEARLY_ALL
+        return "loss" if teaches_declining else "damage"
+
     # A later run often teaches other responses to the same kind of prompt, and a task may be to quote its prompt.
     if finding.defect in ("forgotten", "parroting"):
         return "noted"
+
+    # A model that is trained for a narrow task is expected to become worse at other requests.
     if finding.responses in (EVERYDAY, QUESTIONS, EARLIER):
         return "loss" if is_narrow else "damage"
+
+    # On the run's own prompts, neither a verifier nor other gains excuse loops or empty responses.
     if finding.defect in ("repetitive", "empty"):
         return "damage"
+
     if intent.is_verified:
         # Correct labels and a phrase that satisfies a format are both generic. Only the answers can tell them apart.
         is_confirmed = not intent.may_check_only_form or _has_more_correct_answers(record)
+        if is_confirmed:
+            return "outranked"
         # A model that no longer stops is looping, even if its records vary too much to form an exact cycle.
-        if not is_confirmed and finding.defect == "unfinished" and finding.after >= NEARLY_ALL:
-            return "damage"
-        return "outranked" if is_confirmed else "unverified"
+        never_stops = finding.defect == "unfinished" and finding.after >= NEARLY_ALL
+        return "damage" if never_stops else "unverified"
+
     # A model that stops looping or learns to finish may become a little more generic, and is still better.
-    return "offset" if is_better_overall and finding.after < NEARLY_ALL else "damage"
+    is_offset = is_better_overall and finding.after < NEARLY_ALL
+    return "offset" if is_offset else "damage"
 
 
 def _find_excuse(finding: DefectFinding, status: Status, record: CheckRecord, intent: Intent) -> Status | None:
@@ -230,7 +274,8 @@ def _find_excuse(finding: DefectFinding, status: Status, record: CheckRecord, in
     if finding.responses in (GREEDY, SAMPLED):
         if _has_collapsed(finding.defect, responses):
             return None
-        in_responses, in_examples = (flag_defect(group, finding.defect) for group in (responses, record["preferred"]))
+        in_responses = flag_defect(responses, finding.defect)
+        in_examples = flag_defect(record["preferred"], finding.defect)
         is_as_shown = is_as_frequent_as_shown(in_responses, in_examples, finding.before)
         return "accepted" if is_as_shown else None
 

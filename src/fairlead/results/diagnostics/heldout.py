@@ -141,16 +141,25 @@ def split_auc(scores: Array, labels: Array) -> Array:
 
 def decide(comparison: PairedChange | None) -> Result:
     """Return the verdict that a comparison supports."""
-    if comparison is None or (comparison.change.n or 0) < MIN_PROMPTS:
+    if comparison is None:
+        return Result.TOO_LITTLE
+    num_prompts = comparison.change.n or 0
+    if num_prompts < MIN_PROMPTS:
         return Result.TOO_LITTLE
     if comparison.is_negligible:
         return Result.UNCHANGED
-    direction = find_direction(comparison.change) * (1 if comparison.higher_is_better else -1)
+
+    # The direction is 0 if the interval of the change contains zero.
+    direction = find_direction(comparison.change)
+    if not comparison.higher_is_better:
+        direction = -direction
     if direction > 0 and not comparison.is_at_chance:
         return Result.IMPROVED
     if direction < 0:
         return Result.WORSE
-    return Result.UNCHANGED if (comparison.change.n or 0) >= CONCLUSIVE_PROMPTS else Result.TOO_LITTLE
+
+    # Finding no change means that there is none only if there were enough prompts to find one.
+    return Result.UNCHANGED if num_prompts >= CONCLUSIVE_PROMPTS else Result.TOO_LITTLE
 
 
 def find_obstacle(first: Row | None, last: Row | None) -> str | None:

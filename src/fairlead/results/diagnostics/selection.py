@@ -1,4 +1,4 @@
-"""Selects the model that a run hands over. The last weights stay unless there is clear evidence against them.
+"""Checks the last weights of a run, and searches for the better ones that `fairlead salvage` saves.
 
 The last weights are judged first. Only if they fail is another candidate chosen, on prompts that are reserved for
 that choice, and it must then pass on the verdict's prompts too.

@@ -51,16 +51,26 @@ from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 
+_GAINS = (Result.IMPROVED, Result.SPECIALISED)
+"""The results that claim a gain, which later evidence can leave unconfirmed."""
+
 
 def combine_results(objective: Result, responses: ResponseAssessment) -> Result:
     """Return the result that the objective's result and the responses support together."""
-    if responses.damage and objective != Result.WORSE:
+    if objective == Result.WORSE:
+        return Result.WORSE
+    # Damage outweighs any gain, because an objective often rises by exploiting the very defect.
+    if responses.damage:
         return Result.DAMAGED
-    if objective == Result.IMPROVED and responses.select("loss", "taught"):
+    if objective != Result.IMPROVED:
+        return objective
+
+    # Lesser findings only qualify a gain: it had a price on other requests, or it may not be real.
+    if responses.select("loss", "taught"):
         return Result.SPECIALISED
-    if objective == Result.IMPROVED and responses.select("suspected", "unverified"):
+    if responses.select("suspected", "unverified"):
         return Result.UNCONFIRMED
-    return objective
+    return Result.IMPROVED
 
 
 def judge_model(
@@ -76,36 +86,53 @@ def judge_model(
 
     ``num_tried`` is the number of checkpoints that it was chosen from on the same held-out examples.
     """
-    verdict = _judge_objective(run, first, last, ALPHA / num_tried)  # Bonferroni's correction.
+    # The evidence is weighed in this order, and each piece may overrule the result so far.
+    # 1. The held-out objective. Bonferroni's correction allows for the best of several checkpoints being lucky.
+    verdict = _judge_objective(run, first, last, ALPHA / num_tried)
     _add_learning(run, verdict, learning)
     if verdict.length_baseline is not None and verdict.length_baseline.raises_doubt(learning):
         verdict.warnings.append(f"{verdict.length_baseline.describe()}.")
+
+    # 2. The user's judge.
     if check is not None and check.judgement is not None:
         _follow_judge(run, verdict, check.judgement)
-    is_confirmed = check is not None and check.judged_result is Result.IMPROVED
 
-    is_looping = False
+    # 3. The defects of the responses. Without a check, the logs can only warn, and a verifier's gain needs no warning.
     if check is not None:
         _add_responses(run, verdict, check)
-        is_looping = any(map(_is_still_looping, check.assessment.findings))
-    elif first and last and not (verdict.result == Result.IMPROVED and has_verifier([first, last])):
-        verdict.warnings += list_warnings(run, last["step"])
+    elif first and last:
+        is_verified_gain = verdict.result == Result.IMPROVED and has_verifier([first, last])
+        if not is_verified_gain:
+            verdict.warnings += list_warnings(run, last["step"])
 
-    for doubt in (Doubt(**fields) for fields in as_list(run.manifest.get("doubts"))):
-        # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
-        if is_confirmed or (not doubt.is_decisive and not is_looping):
-            verdict.warnings.append(doubt.text)
-            continue
-        verdict.add_cause(doubt.text)
-        if verdict.result in (Result.IMPROVED, Result.SPECIALISED):
-            verdict.result = Result.UNCONFIRMED
-            verdict.next = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
+    # 4. The doubts about the reward.
+    _weigh_doubts(run, verdict, check)
 
     if verdict.result in (Result.IMPROVED, Result.UNCHANGED):
         verdict.limit = RunSettings.of(run).describe_limit(Caller.of(run))
     verdict.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
     verdict.warnings += explain_falling_reward(run)
     return verdict
+
+
+def _weigh_doubts(run: Run, verdict: Verdict, check: Check | None) -> None:
+    """Withdraw a gain if it rests on a reward that is in doubt. Any other doubt is a warning."""
+    # A judge that confirms the gain is independent of the reward.
+    is_confirmed = check is not None and check.judged_result is Result.IMPROVED
+    # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
+    is_looping = check is not None and any(map(_is_still_looping, check.assessment.findings))
+
+    for fields in as_list(run.manifest.get("doubts")):
+        doubt = Doubt(**fields)
+        is_decisive = doubt.is_decisive or is_looping
+        if is_confirmed or not is_decisive:
+            verdict.warnings.append(doubt.text)
+            continue
+
+        verdict.add_cause(doubt.text)
+        if verdict.result in _GAINS:
+            verdict.result = Result.UNCONFIRMED
+            verdict.next = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
 
 
 def _add_learning(run: Run, verdict: Verdict, learning: Learning | None) -> None:
@@ -135,7 +162,8 @@ def _follow_judge(run: Run, verdict: Verdict, judgement: Judgement) -> None:
 
 def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float) -> Verdict:
     is_evaluated = any(name.startswith("eval/") for row in run.metrics for name in row)
-    if is_evaluated and (obstacle := find_obstacle(first, last)):
+    obstacle = find_obstacle(first, last) if is_evaluated else None
+    if obstacle:
         return Verdict(Result.TOO_LITTLE, obstacle, suggest_evaluation(run))
     if not first or not last:
         return Verdict(Result.TOO_LITTLE, *diagnose(run, Result.TOO_LITTLE, None))
@@ -189,10 +217,11 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
     verdict.result = combine_results(objective, assessment)
     verdict.responses = _describe_responses(check)
 
+    losses = assessment.select("loss", "taught")
     if assessment.damage:
         verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
         verdict.next = suggest_retry(run, choose_remedy(run, assessment.damage))
-    elif losses := assessment.select("loss", "taught"):
+    elif losses:
         verdict.add_cause(
             "The data teach a narrow task, and the model became worse at others."
             if assessment.select("loss")
@@ -202,7 +231,9 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
             f"{Caller.of(run).format_change(RunSettings.of(run).retain())}.",
         )
 
-    if (unverified := assessment.select("unverified")) and not assessment.damage:
+    # Next to certain damage, uncertain findings would only distract.
+    unverified = assessment.select("unverified")
+    if unverified and not assessment.damage:
         defects = ",".join(sorted({finding.defect for finding in unverified}))
         verdict.add_cause(
             _describe_largest(unverified),
@@ -211,19 +242,23 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
         )
 
     same = check.record.get("same_with_other_image", [])
-    if len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same):
+    ignores_images = len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same)
+    if ignores_images:
         verdict.add_cause(
             f"The model seems to ignore its images: {sum(same)} of {len(same)} greedy responses stay the same when "
             "it is shown another image."
         )
-        if verdict.result in (Result.IMPROVED, Result.SPECIALISED):
+        if verdict.result in _GAINS:
             verdict.result = Result.UNCONFIRMED
+
     if verdict.result == Result.UNCONFIRMED:
         verdict.next = suggest_evaluation(run)
 
-    if tolerated := assessment.select("outranked", "offset", "noted"):
+    tolerated = assessment.select("outranked", "offset", "noted")
+    if tolerated:
         verdict.warnings.append(_describe_largest(tolerated))
-    if (suspected := assessment.select("suspected")) and not assessment.damage:
+    suspected = assessment.select("suspected")
+    if suspected and not assessment.damage:
         advice = "There are too few prompts to tell whether this is damage, so read the responses."
         verdict.warnings.append(f"{_describe_largest(suspected)} {advice}")
 
@@ -232,8 +267,12 @@ def choose_remedy(run: Run, damage: list[DefectFinding]) -> Fix:
     """Smaller updates protect the run's own responses, and retention protects the others."""
     settings = RunSettings.of(run)
     places = {finding.responses for finding in damage}
-    fix = settings.slow_down() if places & {GREEDY, SAMPLED} else {}
-    if places - {GREEDY, SAMPLED}:
+    own_responses = {GREEDY, SAMPLED}
+
+    fix: Fix = {}
+    if places & own_responses:
+        fix |= settings.slow_down()
+    if places - own_responses:
         fix |= settings.retain()
     if EARLIER in places:
         fix["train.retention_prompts"] = "THE_EARLIER_RUNS_ROWS.jsonl"
@@ -243,7 +282,9 @@ def choose_remedy(run: Run, damage: list[DefectFinding]) -> Fix:
 def _is_still_looping(finding: DefectFinding) -> bool:
     """Return whether most responses to the run's prompts loop before and after training, unlike the data."""
     is_loop = finding.defect == "repetitive" and finding.responses in (GREEDY, SAMPLED)
-    return is_loop and (finding.preferred or 0.0) <= 0.5 < min(finding.before, finding.after)
+    do_most_loop = min(finding.before, finding.after) > 0.5
+    do_data_loop = (finding.preferred or 0.0) > 0.5
+    return is_loop and do_most_loop and not do_data_loop
 
 
 def _describe_largest(findings: list[DefectFinding]) -> str:

@@ -53,8 +53,13 @@ def choose_max_factor(stage: RunContext, num_rounds: float, *, has_verifier: boo
     """
     if is_strict(stage) or (has_verifier and exempts_verifier(stage)):
         return MAX_FACTOR
-    factor = max(1.0, MAX_FACTOR * ROUNDS / max(num_rounds, ROUNDS))
-    return min(factor, MAX_REWARD_MODEL_FACTOR) if Job(stage.recipe, stage.objects).has_reward_model else factor
+
+    # A run of up to `ROUNDS` rounds gets the whole factor. Beyond that, it falls in inverse proportion to the length.
+    factor = MAX_FACTOR * ROUNDS / max(num_rounds, ROUNDS)
+    factor = max(1.0, factor)
+    if Job(stage.recipe, stage.objects).has_reward_model:
+        return min(factor, MAX_REWARD_MODEL_FACTOR)
+    return factor
 
 
 def choose_interval(num_steps: int, steps_per_round: int | None) -> int:
@@ -70,14 +75,19 @@ def schedule_measurements(num_steps: int, interval: int, run_size: float) -> lis
     Half of them are in the first quarter, because a rate that is far too high or too low must be corrected early.
     """
     count = max(MIN_MEASUREMENTS, int(PROBE_SHARE * run_size))
-    steps = {interval * math.ceil(num_steps * (index / count) ** 2 / interval) for index in range(1, count + 1)}
-    return sorted({interval, *steps})
+    steps = {interval}
+    for index in range(1, count + 1):
+        share_of_run = (index / count) ** 2
+        num_intervals = math.ceil(num_steps * share_of_run / interval)
+        steps.add(interval * num_intervals)
+    return sorted(steps)
 
 
 def choose_floor(stage: RunContext, rounds: RoundEvidence, interval: int, num_steps: int) -> float:
     """Return the factor on the rate that remains when the budget is spent. A verifier's maximum is worth reaching."""
     if rounds.has_verifier and exempts_verifier(stage):
         return VERIFIED_FACTOR
+
     is_pass_fail = 1 < len(rounds.distinct_scores) <= MAX_VERIFIABLE_SCORES
     if is_strict(stage) or not is_pass_fail:
         return 0.0

@@ -63,11 +63,15 @@ class GrowingLengthLimit(Intervention):
 
         # A response that a filter has cleaned counts as finished, so the share from before that is used.
         lengths = rounds.new.lengths
-        self._latest.cut += round(len(lengths) * (1 - rounds.new.measured["finished"]))
+        cut_share = 1 - rounds.new.measured["finished"]
+        self._latest.cut += round(len(lengths) * cut_share)
         self._latest.total += len(lengths)
+
+        # A response that ends beyond the previous limit shows that the last increase was of use.
         ended = [length for length, is_finished in zip(lengths, rounds.new.finished, strict=True) if is_finished]
         if self._unused_from is not None and max(ended, default=0) > self._unused_from:
             self._unused_from = None
+
         if self._latest.total < WINDOW:
             return None
 
@@ -77,10 +81,12 @@ class GrowingLengthLimit(Intervention):
             self._lowest = latest
         lowest = self._lowest
 
-        has_grown = latest.share >= lowest.share + TOLERANCE
-        has_grown = has_grown and is_share_higher(latest.cut, latest.total, lowest.cut, lowest.total)
+        # The rise must be both large enough to matter, and too large for chance.
+        is_large = latest.share >= lowest.share + TOLERANCE
+        has_grown = is_large and is_share_higher(latest.cut, latest.total, lowest.cut, lowest.total)
+        was_room_used = self._unused_from is None
         has_rounds_left = evidence.step + rounds.steps_per_round <= evidence.num_steps
-        if not has_grown or self._unused_from is not None or not has_rounds_left:
+        if not (has_grown and was_room_used and has_rounds_left):
             return None
         return self._raise_limit(f"{latest.share:.0%} of the responses were cut off, up from {lowest.share:.0%}")
 

@@ -61,20 +61,26 @@ class KLSteering(Intervention):
         self._losses.append(evidence.loss)
         # A rate that made up for a term which holds the policy back would make training unstable.
         self._is_capped |= evidence.is_restrained
+
         measured = evidence.measured
         if measured is None:
             return None
+
+        step = evidence.step
         bounds = self._bound_offline() if evidence.rounds is None else self._bound_online(evidence.rounds)
+        is_growth_phase = step < GROWTH_PHASE * evidence.num_steps
+        # Without a gradient the policy stands still at any rate, which is no sign that the rate is too low.
+        may_grow = bounds.may_grow and evidence.has_gradient and is_growth_phase
 
         # The controller counts a step by its scheduled rate, so a step at half the peak rate is half a step.
-        schedule = self._schedule
-        step = evidence.step
+        steps_taken = self._schedule[step] - self._schedule[measured.previous_step]
+        steps_left = max(0.0, self._schedule[-1] - self._schedule[step])
         self._controller.update(
             measured.movement,
             budget=self._budget,
-            steps_taken=schedule[step] - schedule[measured.previous_step],
-            steps_left=max(0.0, schedule[-1] - schedule[step]),
-            may_grow=bounds.may_grow and evidence.has_gradient and step < GROWTH_PHASE * evidence.num_steps,
+            steps_taken=steps_taken,
+            steps_left=steps_left,
+            may_grow=may_grow,
             floor=measured.floor,
             limit=bounds.limit,
             intervals=measured.intervals,
@@ -96,23 +102,24 @@ class KLSteering(Intervention):
     def _bound_offline(self) -> RateBounds:
         """Let the rate grow only a little, and lower it once the data are fitted."""
         may_grow = self._controller.factor < MAX_OFFLINE_FACTOR
-        limit = MAX_OFFLINE_FACTOR * MAX_GROWTH
+        limit = MAX_OFFLINE_FACTOR * MAX_GROWTH  # The last increase may begin just below the maximum.
+
         first_loss, *recent_losses = self._losses
         if first_loss > 0 and recent_losses:
-            relative_loss = max(0.0, fmean(recent_losses)) / (FITTED_LOSS * first_loss)
+            recent_loss = max(0.0, fmean(recent_losses))
+            fitted_loss = FITTED_LOSS * first_loss
+            relative_loss = recent_loss / fitted_loss
             limit = min(limit, relative_loss**2)
         return RateBounds(may_grow, limit, saturates=True)
 
     def _bound_online(self, rounds: RoundEvidence) -> RateBounds:
         """Without a learning signal, a higher rate would only add noise."""
-        stage = self._stage
-        num_rounds = self._setup.num_steps / rounds.steps_per_round
         is_at_cap = self._is_capped and self._controller.factor >= MAX_OFFLINE_FACTOR
-        limit = budget.choose_max_factor(stage, num_rounds, has_verifier=rounds.has_verifier)
-        return RateBounds(
-            may_grow=rounds.has_signal and not is_at_cap,
-            limit=limit,
-        )
+        may_grow = rounds.has_signal and not is_at_cap
+
+        num_rounds = self._setup.num_steps / rounds.steps_per_round
+        limit = budget.choose_max_factor(self._stage, num_rounds, has_verifier=rounds.has_verifier)
+        return RateBounds(may_grow, limit)
 
     def get_metric(self) -> float:
         return self.rate_factor

@@ -6,10 +6,16 @@ responses show which of them are wanted. By default, a run without chosen respon
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from fairlead.algorithms.shared.measurement.dependence import NUM_OTHER_PROMPTS, DependenceMeter
-from fairlead.results.diagnostics.defects import MIN_SEVERITY, MIN_SHARING_PROMPTS, Norms, measure_defects
+from fairlead.results.diagnostics.defects import (
+    MIN_SEVERITY,
+    MIN_SHARING_PROMPTS,
+    Norms,
+    ParsedResponse,
+    measure_defects,
+)
 from fairlead.results.diagnostics.repetition import RepetitionLimit
 from fairlead.results.diagnostics.statistics import is_share_higher
 from fairlead.rollout.rows import select_round_prompts
@@ -28,7 +34,9 @@ class OffTopicPenalty(Penalty):
             raise NotApplicableError("the turns of an episode follow from the results of its tools")
         super().__init__(setup)
 
-        if (objection := self._calibration.get("objection")) and self.name not in setup.named:
+        # A default yields to the data, but a user who names the penalty gets it.
+        objection = self._calibration.get("objection")
+        if objection and self.name not in setup.named:
             raise NotApplicableError(objection)
 
         prompts = select_round_prompts(get_scoring(stage).prompts, NUM_OTHER_PROMPTS, 0, stage.recipe.seed + 2)
@@ -52,8 +60,10 @@ class OffTopicPenalty(Penalty):
 
     def measure_severities(self, scored: ScoredRound) -> list[float]:
         experience = scored.experience
+        # The round's reference log-probabilities save a pass, unless a temperature or truncation has changed them.
         is_plain = self._stage.recipe.common.temperature == 1 and experience.support is None
-        responses = self._meter.measure(scored.responses, experience.tokens.reference_logprobs if is_plain else None)
+        known_logprobs = experience.tokens.reference_logprobs if is_plain else None
+        responses = self._meter.measure(scored.responses, known_logprobs)
 
         calibration = self._calibration
         norms = Norms(
@@ -62,9 +72,14 @@ class OffTopicPenalty(Penalty):
             frozenset(map(tuple, calibration["stock_trigrams"])),
             copied_share=calibration["copied_share"],
         )
-        defects = [measure_defects(response, norms) for response in responses]
-        excuses_refusals = calibration.get("excuses_refusals", False)
-        return [0.0 if excuses_refusals and each.get("declining") else _combine_severities(each) for each in defects]
+
+        severities: list[float] = []
+        for response in responses:
+            defects = measure_defects(response, norms)
+            # A refusal suits any prompt, but the chosen responses may show that the user wants some.
+            is_excused = calibration.get("excuses_refusals", False) and defects.get("declining")
+            severities.append(0.0 if is_excused else _combine_severities(defects))
+        return severities
 
     def describe_defect(self) -> str:
         return "ignoring the prompt"
@@ -75,15 +90,18 @@ def _combine_severities(defects: Mapping[str, float]) -> float:
     return max(defects.get("off_topic", 0.0), defects.get("parroting", 0.0))
 
 
+def _count_penalised(responses: Sequence[ParsedResponse], norms: Norms) -> int:
+    severities = [_combine_severities(measure_defects(response, norms)) for response in responses]
+    return sum(severity >= MIN_SEVERITY for severity in severities)
+
+
 def _find_objection(start: StartScores) -> str | None:
     """Return why the penalty could work against the data, or None."""
     if not start.chosen:
         return "there are no chosen responses that show which general replies are wanted"
 
-    num_chosen, num_sampled = (
-        sum(_combine_severities(measure_defects(response, start.norms)) >= MIN_SEVERITY for response in group)
-        for group in (start.chosen, start.sampled)
-    )
+    num_chosen = _count_penalised(start.chosen, start.norms)
+    num_sampled = _count_penalised(start.sampled, start.norms)
     if is_share_higher(num_chosen, len(start.chosen), num_sampled, len(start.sampled)):
         return "it would penalise the chosen responses more often than the starting model's"
     return None

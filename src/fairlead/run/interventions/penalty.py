@@ -47,4 +47,5 @@ class Penalty(Intervention, ABC):
         return f"a penalty of up to {self._size:.3g} for {self.describe_defect()}"
 
     def adjust_scores(self, scored: ScoredRound) -> Tensor:
-        return -self._size * torch.tensor(self.measure_severities(scored)).clamp(0, 1)
+        severities = torch.tensor(self.measure_severities(scored))
+        return -self._size * severities.clamp(0, 1)

@@ -35,7 +35,9 @@ class PreferredLikelihood(Intervention):
         stage = self._stage
         with stage.progress("calibrating the interventions"):
             rows = score_preferred(stage)
-        sums = stage.ranks.sums({"loss": -sum(float(row.sum()) for row in rows), "tokens": sum(map(len, rows))})
+
+        local_loss = -sum(float(logprobs.sum()) for logprobs in rows)
+        sums = stage.ranks.sums({"loss": local_loss, "tokens": sum(map(len, rows))})
         loss_per_token = sums["loss"] / max(1, sums["tokens"])
         start_loss = min(max(loss_per_token, MIN_START_LOSS), MAX_START_LOSS)
         return {"start_loss": round(start_loss, 2)}

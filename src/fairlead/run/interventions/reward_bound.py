@@ -37,11 +37,16 @@ class RewardBound(Intervention):
         experience = scored.experience
         scores = experience.scores
         if self._weights:
+            # Only the reward models' share of a weighted reward is bounded.
             parts = [weight * experience.parts.get(name, scores) for name, weight in self._weights.items()]
             scores = torch.stack(parts).sum(0)
-        return bound_scores(scores, self._center, self._spread) - scores
+
+        # The caller adds the result to the whole score, so it is the change and not the bounded score.
+        bounded = bound_scores(scores, self._center, self._spread)
+        return bounded - scores
 
 
 def bound_scores(scores: Tensor, center: float, spread: float) -> Tensor:
     """Squash scores into center +- spread. They keep their order, and the slope at the center is 1."""
-    return center + spread * torch.tanh((scores - center) / spread)
+    standardised = (scores - center) / spread
+    return center + spread * torch.tanh(standardised)

@@ -59,8 +59,12 @@ def read_start_scores(stage: RunContext) -> StartScores:
 
 
 def measure_lead(scores: Sequence[float], chosen_scores: Sequence[float]) -> float:
-    lead = median(chosen_scores) - fmean(scores) if chosen_scores else 0.0
-    return min(max(lead, 0.0), MAX_LEAD * (pstdev(scores) or 1.0))
+    """Return `StartScores.lead`. It uses the median, so that a few extreme scores do not move it."""
+    if not chosen_scores:
+        return 0.0
+    lead = median(chosen_scores) - fmean(scores)
+    spread = pstdev(scores) or 1.0
+    return min(max(lead, 0.0), MAX_LEAD * spread)
 
 
 def _measure_start_scores(stage: RunContext) -> StartScores:

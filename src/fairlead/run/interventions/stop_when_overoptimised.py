@@ -10,7 +10,8 @@ class StopWhenOveroptimised(Intervention):
     name = "stop_when_overoptimised"
 
     def review(self, evidence: EvaluationEvidence) -> Action | None:
-        if evidence.overoptimised_after is None or evidence.step >= evidence.num_steps:
+        is_last_step = evidence.step >= evidence.num_steps
+        if evidence.overoptimised_after is None or is_last_step:
             return None
         return self._stop(f"the reward was over-optimised after step {evidence.overoptimised_after}")
 

@@ -16,11 +16,15 @@ class UnfinishedPenalty(Penalty):
 
     @staticmethod
     def fit(start: StartScores) -> Calibration:
-        if fmean(response.finished for response in start.sampled) < NEARLY_ALL:
+        finished_share = fmean(response.finished for response in start.sampled)
+        if finished_share < NEARLY_ALL:
             raise NotApplicableError("many of the starting model's responses do not end either")
         if not all(rollout.finished for rollout in start.whole_chosen):
             raise NotApplicableError("some chosen responses do not end within data.max_length")
-        return {"min_length": max((len(rollout.response_ids) for rollout in start.whole_chosen), default=0)}
+
+        # A response that is cut off before this length may be on its way to a good ending.
+        chosen_lengths = [len(rollout.response_ids) for rollout in start.whole_chosen]
+        return {"min_length": max(chosen_lengths, default=0)}
 
     def measure_severities(self, scored: ScoredRound) -> list[float]:
         min_length = self._calibration["min_length"]

@@ -63,18 +63,21 @@ def surrogate_term(
 ) -> tuple[Tensor, Metrics]:
     """Return the loss of `policy_loss`, multiplied by the importance weights if the batch has any."""
     mask = batch.loss_mask
-    low, high = settings.clip
     new = outputs.logprobs
     old = batch.behaviour_logprobs
     weights = batch.weights
     if batch.sampler_logprobs is not None:
+        # The round has only this step, so the policy is still the behaviour policy, and no earlier pass was needed.
         old = new.detach()
         if isinstance(settings, OnlineSettings) and corrects_sampler(settings):
             weights = compute_importance_weights(old, batch.sampler_logprobs, settings)
+
     token_ratios = token_ratio(new, old)
     ratio = token_ratios
     if settings.importance_sampling_level == "sequence":
         ratio = sequence_ratio(new, old, mask, batch.sequence_ids, batch.num_sequences)
+
+    low, high = settings.clip
     if settings.policy_loss == "cispo":
         loss = cispo_loss(new, ratio, batch.advantages, low, high)
         clipped = (ratio < 1 - low) | (ratio > 1 + high)
@@ -83,10 +86,13 @@ def surrogate_term(
         clipped = is_clipped(ratio, batch.advantages, low, high, dual_clip=settings.dual_clip)
     if weights is not None:
         loss = loss * weights
+
+    # Clipping does not bound the loss of a negative advantage, so a token with an extreme ratio is left out.
     exceeds_threshold = torch.zeros_like(mask)
     if settings.ratio_threshold is not None:
         exceeds_threshold = ~(ratio.detach() <= settings.ratio_threshold)  # This is also true for NaN.
     loss = torch.where(exceeds_threshold, 0.0, loss)
+
     count = mask.sum().float()  # `batch.counts` may include responses that were removed as redundant.
     return reduce(loss, batch), {
         "policy/clip_fraction": Mean(masked_sum(clipped.float(), mask), count),
@@ -104,13 +110,15 @@ def entropy_term(outputs: Outputs, batch: RolloutBatch, *, reduce: Reduce) -> tu
 def kl_term(
     outputs: Outputs, batch: RolloutBatch, *, settings: PolicySettings, reduce: Reduce
 ) -> tuple[Tensor, Metrics]:
-    """Return an estimate of the KL to the reference whose gradient is the gradient of the KL.
-
-    The estimate is multiplied by the ratio policy / behaviour policy. The ratio is detached for k2, but not for k3.
-    """
+    """Return an estimate of the KL to the reference whose gradient is the gradient of the KL."""
     assert batch.reference_logprobs is not None
     ratio = token_ratio(outputs.logprobs, batch.behaviour_logprobs)
-    pair = outputs.logprobs, batch.reference_logprobs
-    kl = ratio.detach() * k2(*pair) if settings.kl_estimator == "k2" else ratio * k3(*pair)
+    if settings.kl_estimator == "k2":
+        # k2 already has the gradient of the KL, so the ratio only corrects for samples from an earlier policy.
+        kl = ratio.detach() * k2(outputs.logprobs, batch.reference_logprobs)
+    else:
+        # k3 alone has the gradient of the forward KL. The gradient of the ratio supplies the difference.
+        kl = ratio * k3(outputs.logprobs, batch.reference_logprobs)
+
     per_token = Mean(masked_sum(kl.detach(), batch.loss_mask), batch.loss_mask.sum().float())
     return reduce(kl, batch), {"policy/reference_kl": per_token}

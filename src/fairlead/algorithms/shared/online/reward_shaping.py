@@ -78,8 +78,9 @@ class ShapedRewards:
         if num_samples == 1:
             return self.rewards
         scores = self.scores.view(-1, num_samples)
+        negative_means = (group_advantages(scores, scale=False) - scores).flatten()
         rewards = self.rewards.clone()
-        rewards[range(len(rewards)), self.lengths - 1] += (group_advantages(scores, scale=False) - scores).flatten()
+        rewards[range(len(rewards)), self.lengths - 1] += negative_means
         return rewards
 
     def ragged(self, values: Tensor) -> list[Tensor]:
@@ -104,19 +105,25 @@ class Shaper:
         settings = self._settings
         lengths = torch.tensor(experience.lengths)
         inside = torch.arange(int(lengths.max()))[None] < lengths[:, None]
+
         scores, scale, moments = self._scale_scores(experience.adjusted_scores)
         scores = self._clip_and_penalise(scores, experience.finished)
-        kl, kl_metrics = self._compute_kl(experience, inside)
-        kl_coef = 0.0 if settings.use_kl_loss else self._kl_coef
         final_rewards = scores
         token_rewards = None
         if experience.tokens.dense_rewards is not None:
             token_rewards = pad_responses(experience.tokens.dense_rewards) / scale
             # The score of a dense reward is the sum over its tokens, so it must not be added again at the last token.
             final_rewards = scores - experience.scores / scale
+
+        kl, kl_metrics = self._compute_kl(experience, inside)
+        # A KL that is a term of the loss must not be charged in the reward too.
+        kl_coef = 0.0 if settings.use_kl_loss else self._kl_coef
         rewards = shaped_rewards(final_rewards, kl, lengths, kl_coef=kl_coef, dense=token_rewards)
+
+        # The state changes only in `finish_round`, so that a run that resumes within a round shapes it identically.
         next_kl_coef = self._next_kl_coef(kl_metrics.get("objective/kl", 0.0), len(scores))
         self._next_state = next_kl_coef, moments
+
         metrics = kl_metrics | _compute_score_metrics(experience, rewards) | {"objective/kl_coef": self._kl_coef}
         return ShapedRewards(rewards, scores, lengths, inside, metrics)
 
@@ -129,11 +136,14 @@ class Shaper:
         settings = self._settings
         valid_scores = scores[~scores.isnan()]
         moments = self._moments
-        if settings.reward_scaling != "first" or not moments.number:
+        is_frozen = settings.reward_scaling == "first" and moments.number > 0
+        if not is_frozen:
             moments = moments.add(valid_scores)
         if settings.reward_scaling == "none":
             return scores, 1.0, moments
+
         used = Moments().add(valid_scores) if settings.reward_scaling == "round" else moments
+        # If all scores are equal, there is no deviation to divide by.
         scale = max(used.deviation, 1e-8) if used.deviation else 1.0
         if settings.reward_center:
             scores = scores - used.mean
@@ -169,7 +179,11 @@ class Shaper:
         adaptive = self._settings.adaptive_kl
         if adaptive is None:
             return self._kl_coef
-        error = min(max(kl / adaptive.target - 1, -0.2), 0.2)
+
+        # This is the proportional controller of Ziegler et al. (2019), section 2.2. Clipping the error keeps one
+        # unusual round from changing the coefficient much.
+        relative_error = kl / adaptive.target - 1
+        error = min(max(relative_error, -0.2), 0.2)
         return self._kl_coef * (1 + error * num_responses / adaptive.horizon)
 
     def state_dict(self) -> dict[str, Any]:
