@@ -183,6 +183,7 @@ def test_invalid_options_are_rejected() -> None:
 
 def test_importing_the_module_loads_no_heavy_dependencies() -> None:
     code = (
-        "import sys, fairlead.data.stack_exchange; print(*({'numpy', 'pyarrow', 'lxml', 'torch'} & set(sys.modules)))"
+        "import sys, fairlead.data.prepare.stack_exchange; "
+        "print(*({'numpy', 'pyarrow', 'lxml', 'torch'} & set(sys.modules)))"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "\n"

@@ -107,7 +107,7 @@ def export(
     from fairlead.inference.export import describe
     from fairlead.inference.export import export as run
 
-    result = run(model, to, kind=kind, out=out)
+    result = run(model, to, type=kind, out=out)
     print_result(result, as_json, describe(result))
 
 
