@@ -13,12 +13,12 @@ from pathlib import Path
 from fairlead.algorithms import find
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Tree
-from fairlead.run.defaults import choose_settings
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.fit import with_trials
 from fairlead.run.memory.meta import model_config
 from fairlead.run.memory.plan import Plan, plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.defaults import choose_settings
+from fairlead.run.settings.resolve import resolve
 
 GUIDE = Path(__file__).parents[1] / "benchmarks" / "methods" / "memory.md"
 NUM_ROWS, NUM_HELDOUT = 10_000, 200

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import pytest
 import fairlead
 from fairlead.algorithms import REGISTRY, find, get_settings_class
 from fairlead.config.interventions import NAMES
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 PACKAGE = Path(fairlead.__file__).parent
 MODULES = sorted(PACKAGE.rglob("*.py"))
@@ -35,7 +36,14 @@ LAYERS = [
     {"run.memory"},
     {"run.monitoring"},
     {"run.interventions"},
+    {"run.settings"},
+    {"run.inputs"},
+    {"run.cost"},
+    {"run.loading"},
+    {"run.loop"},
+    {"run.ending"},
     {"run"},
+    {"run.afterwards"},
     {"evaluation"},
     {"inference", "inference.samples", "inference.export", "inference.chat", "inference.serving"},
     {"apps", "demo", "api", "trl", "__main__"},
@@ -119,6 +127,13 @@ def test_no_component_imports_from_a_higher_layer() -> None:
         if imported != "__version__" and not may_import(get_component(path), imported)
     ]
     assert violations == []
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    """An import inside a function counts, because it can only hide a cycle."""
+    paths = {".".join(["fairlead", *path.relative_to(PACKAGE).with_suffix("").parts]): path for path in MODULES}
+    graph = {module: {name for _, name in list_imports(path) if name in paths} for module, path in paths.items()}
+    assert len(list(TopologicalSorter(graph).static_order())) == len(paths)
 
 
 @pytest.mark.sample("training-algorithms")

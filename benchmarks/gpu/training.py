@@ -157,8 +157,8 @@ def train(settings: Mapping[str, Any], size: Size, mode: str, seconds: float, **
     """Run a recipe for ``seconds`` of timed steps, or until it ends. ``watch`` is passed to `Watched`."""
     from fairlead.algorithms import find
     from fairlead.models.precision import choose_autocast_dtype
-    from fairlead.run.build import PythonInputs, assemble
-    from fairlead.run.resolve import resolve
+    from fairlead.run.loading.build import PythonInputs, assemble
+    from fairlead.run.settings.resolve import resolve
     from fairlead.training.loop import Clock, run
     from fairlead.training.loss_scale import LossScale
     from fairlead.training.optim import Optimizer
@@ -188,9 +188,9 @@ def train(settings: Mapping[str, Any], size: Size, mode: str, seconds: float, **
 def planned_peak(settings: Mapping[str, Any]) -> int:
     """Return the peak bytes according to the memory forecast that is shown before a run."""
     from fairlead.algorithms import find
+    from fairlead.run.loading.roles import build_models
     from fairlead.run.memory.plan import plan_run
-    from fairlead.run.resolve import resolve
-    from fairlead.run.roles import build_models
+    from fairlead.run.settings.resolve import resolve
 
     run_recipe = resolve(settings).recipe
     return plan_run(run_recipe, find(run_recipe.algorithm), build_models).peak_bytes

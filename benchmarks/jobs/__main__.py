@@ -34,7 +34,7 @@ from benchmarks.speed.repeat import repeat_with_trl
 
 from fairlead.algorithms.shared.offline.likelihood_terms import build_pair_likelihood
 from fairlead.data.sources.write import write_jsonl
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 FAIRLEAD_ARMS = {"default": (), "no-kl_steering": ("train.interventions=-kl_steering",)}
 TRL_RATES = {f"trl-{rate}": float(rate) for rate in ("1e-4", "3e-4", "1e-3")}

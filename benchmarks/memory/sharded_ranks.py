@@ -16,7 +16,7 @@ import torch
 from benchmarks.memory.sharding import SPEED_RANKS, read_private_bytes
 
 import fairlead
-from fairlead.run import build
+from fairlead.run.loading import build
 from fairlead.run.memory import sizes
 
 NOUNS = "cat dog sky sea car tea sun book road tree fish rain milk door bird snow".split()  # noqa: SIM905

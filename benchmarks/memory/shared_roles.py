@@ -33,9 +33,9 @@ import fairlead
 from fairlead.algorithms import find
 from fairlead.config import ScratchSection
 from fairlead.models.loading.load import build, train_tokenizer
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 
 BENCHMARKS = Path(__file__).resolve().parents[1]
 WORDS = ["".join(letters) for letters in itertools.product("bdfgk", "aeiou", "lmnrst")]

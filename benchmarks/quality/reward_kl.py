@@ -38,9 +38,9 @@ from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.run.build import build_renderer
-from fairlead.run.data import PythonInputs, load_data
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import PythonInputs, load_data
+from fairlead.run.loading.build import build_renderer
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.checkpoint import load_weights
 from fairlead.types import Prompt, Rollout
 from fairlead.utils.devices import pick_device

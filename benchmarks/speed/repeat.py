@@ -16,8 +16,8 @@ from fairlead.config import Recipe
 from fairlead.models.merge.whole import get_merged_folder
 from fairlead.rollout.rewards.settings import model_paths
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.run.data import PythonInputs, load_splits
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import PythonInputs, load_splits
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Demonstration, Preference, Prompt
 
 UNSLOTH = ROOT / ".venv-beside" / "unsloth" / "bin" / "python"

@@ -34,7 +34,7 @@ from transformers import AutoTokenizer
 
 from fairlead.ops import onednn
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 SMALL, LARGE = (f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "1.7B"))
 TRL, OLD_TRL = (ROOT / "benchmarks" / "peers" / name / "bin/python" for name in (".venv", ".venv-ppo"))

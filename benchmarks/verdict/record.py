@@ -24,11 +24,11 @@ from fairlead.results.diagnostics.damage import FIRST_LOOK, GREEDY, SCORED, Chec
 from fairlead.results.diagnostics.defects import Measurement
 from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
 from fairlead.rollout.engines.native import Job
-from fairlead.run.build import PythonInputs, assemble
+from fairlead.run.loading.build import PythonInputs, assemble
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
 from fairlead.run.monitoring.response_check import ResponseCheck
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.checkpoint import list_checkpoints
 from fairlead.types import Prompt, Sampling
 

@@ -80,7 +80,7 @@ def prepare_case(name: str, trainer: str, arguments: Mapping[str, Any], folder: 
     """Create a folder with the initial model and the job file of a case."""
     from fairlead.apps.conformance.cases import CASES
     from fairlead.apps.conformance.converge import COMMON
-    from fairlead.run.resolve import resolve
+    from fairlead.run.settings.resolve import resolve
 
     case = CASES[name]
     folder.mkdir(parents=True)

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from fairlead.inference.samples.label import label as label
     from fairlead.models.merge import merge as merge
     from fairlead.results.report import build_report as build_report
-    from fairlead.run.callbacks import StepEvent as StepEvent
-    from fairlead.run.full_check import check as check
-    from fairlead.run.salvage import salvage as salvage
+    from fairlead.run.afterwards.full_check import check as check
+    from fairlead.run.afterwards.salvage import salvage as salvage
+    from fairlead.run.loop.callbacks import StepEvent as StepEvent
     from fairlead.run.train import RunResult as RunResult
     from fairlead.run.train import train as train
     from fairlead.types import Algorithm as Algorithm
@@ -40,15 +40,15 @@ _HOMES = {
     "prepare": "fairlead.data.prepare",
     "run_pipeline": "fairlead.apps.pipeline",
     "train": "fairlead.run.train",
-    "check": "fairlead.run.full_check",
-    "salvage": "fairlead.run.salvage",
+    "check": "fairlead.run.afterwards.full_check",
+    "salvage": "fairlead.run.afterwards.salvage",
     "load": "fairlead.api",
     "generate": "fairlead.api",
     "score": "fairlead.api",
     "compare": "fairlead.evaluation.compare",
     "merge": "fairlead.models.merge",
     "label": "fairlead.inference.samples.label",
-    "StepEvent": "fairlead.run.callbacks",
+    "StepEvent": "fairlead.run.loop.callbacks",
     "export": "fairlead.inference.export",
 }
 

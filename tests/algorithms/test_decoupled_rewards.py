@@ -10,7 +10,7 @@ from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
 from fairlead.run.interventions.catalog import Job, choose_interventions, warn_of_obstacles
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 GROUP_SIZE = 3
 PARTS = {"correct": [1.0, 0.0, 0.0, 1.0, 1.0, 1.0], "short": [-90.0, -20.0, -35.0, -10.0, -60.0, -15.0]}

@@ -19,9 +19,9 @@ from torch import Tensor
 from fairlead.algorithms import cpo, dpo, find, kto, orpo, reward, sft, simpo
 from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.resolve import resolve
-from fairlead.run.training_plan import plan_training
+from fairlead.run.loading.build import PythonInputs, assemble
+from fairlead.run.loop.training_plan import plan_training
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.gradient import backward
 from fairlead.types import Outputs, Pass, TokenBatch
 

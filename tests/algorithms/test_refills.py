@@ -9,8 +9,8 @@ from tests.ranks import launch_ranks
 
 import fairlead
 from fairlead.apps.conformance.tasks import Task
-from fairlead.run.defaults import choose_settings
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.defaults import choose_settings
+from fairlead.run.settings.resolve import resolve
 
 TASK = Task("abcd", 3, tuple(f"{a} {b}" for a in "abcd" for b in "abcd"), init_std=0.05)
 

@@ -28,7 +28,7 @@ import fairlead
 from fairlead.apps.cli import main
 from fairlead.apps.pipeline.spec import nest
 from fairlead.errors import FairleadError, ModelError, RunError
-from fairlead.run.fork import resume
+from fairlead.run.afterwards.fork import resume
 
 
 @pytest.fixture(scope="module")

@@ -36,8 +36,8 @@ PHASE_BY_FUNCTION = {
     ("training/checkpointer.py", "Checkpointer._prune"): "pruning",
     ("run/monitoring/candidates.py", "Candidates._write"): "candidate write",
     ("run/monitoring/response_check.py", "ResponseCheck.compare"): "checking",
-    ("run/save.py", "save_judgement"): "handing over",
-    ("run/save.py", "write_model"): "model save",
+    ("run/ending/save.py", "save_judgement"): "handing over",
+    ("run/ending/save.py", "write_model"): "model save",
 }
 """Maps a file and a function to the phase that it starts. When calls are nested, the innermost one applies."""
 IMPORT_PHASE, START_PHASE, FINISH_PHASE = "importing", "starting", "finishing"

@@ -9,7 +9,7 @@ from fairlead.config import Recipe
 from fairlead.config.names import NAMES
 from fairlead.config.resolve import _list_dotted_keys
 from fairlead.errors import ConfigError
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 KEYS = {name: _list_dotted_keys(find(name).settings, "*.") for name in REGISTRY}
 

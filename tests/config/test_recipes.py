@@ -15,9 +15,9 @@ from fairlead.algorithms import find
 from fairlead.apps.inspection import inspect
 from fairlead.config import Recipe
 from fairlead.config.files import list_builtin_files
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import META, build_meta_base, plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 
 WIDTH, LAYERS = 4096, 32
 """The dimensions of LLaMA-7B and of Llama-2-7B, whose shape ships with Fairlead."""

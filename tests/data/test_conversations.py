@@ -5,8 +5,8 @@ import pytest
 from fairlead.data.conversations import find_openers
 from fairlead.data.heldout import prompt_key
 from fairlead.results.tracking.upgrade import upgrade_manifest
-from fairlead.run.data import PythonInputs, follow_manifest, load_splits
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import PythonInputs, follow_manifest, load_splits
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Demonstration
 
 GREETING = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]

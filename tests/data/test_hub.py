@@ -12,10 +12,10 @@ import pytest
 from fairlead.data.records import load_records
 from fairlead.data.sources import HubId
 from fairlead.errors import DataError
-from fairlead.run.build import PythonInputs
-from fairlead.run.data import describe_unpinned, load_data
-from fairlead.run.manifest import fingerprint_inputs
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import describe_unpinned, load_data
+from fairlead.run.loading.build import PythonInputs
+from fairlead.run.loading.manifest import fingerprint_inputs
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Demonstration
 
 SPLITS = {split: [{"prompt": split, "response": "A."}] for split in ("train_sft", "train_prefs", "test_sft")}

@@ -7,9 +7,9 @@ from tests.scripted import save_scripted_model
 
 import fairlead
 from fairlead.data import parsed
-from fairlead.run import data as run_data
-from fairlead.run.data import PythonInputs, load_splits
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs import data as run_data
+from fairlead.run.inputs.data import PythonInputs, load_splits
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Preference
 
 PAIRS = [{"prompt": f"Question {n}?", "chosen": "Ja, schön.", "rejected": "No.", "topic": "a"} for n in range(60)]

@@ -17,7 +17,7 @@ from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import MemoryLimitError, Terminated
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.slots import SlotCache
-from fairlead.run import length_limit
+from fairlead.run.loading import length_limit
 from fairlead.run.memory import sizes, trace
 from fairlead.trl import DPOConfig, DPOTrainer
 from fairlead.utils import devices
@@ -242,7 +242,7 @@ def test_all_ranks_take_the_remedy_that_one_of_them_needs(base, tmp_path, monkey
 @pytest.mark.slow
 def test_a_cpu_with_ample_memory_computes_gradients_only_for_its_steps(base, monkeypatch):
     monkeypatch.setattr(
-        "fairlead.run.memory_planner.MemoryPlanner._run_passes", lambda *_: pytest.fail("a trial was run")
+        "fairlead.run.loading.memory_planner.MemoryPlanner._run_passes", lambda *_: pytest.fail("a trial was run")
     )
     recovery = read_state(train(base, "free"), 3)["recovery"]
     assert recovery == {"checkpointing": False, "tiles": False, "offloading": False}

@@ -15,8 +15,8 @@ from fairlead.config import OptimSection
 from fairlead.data.pack import token_batch
 from fairlead.models.fast.attention import Forest
 from fairlead.models.fast.gpu_attention import build_block_mask
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.resolve import resolve
+from fairlead.run.loading.build import PythonInputs, assemble
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.distributed import start
 from fairlead.training.loop import Clock, run
 from fairlead.training.optim import Optimizer

@@ -15,7 +15,7 @@ from fairlead.utils import files, system
 HOLDER = """
 import os, pathlib, sys, time
 from fairlead.utils import files
-from fairlead.run.signals import collect_stop_signals
+from fairlead.run.loop.signals import collect_stop_signals
 with collect_stop_signals(print, "") as asked, files.lock(pathlib.Path(sys.argv[1])):
     print(os.getpid(), flush=True)
     while not asked:

@@ -22,9 +22,9 @@ from fairlead.errors import Terminated
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.report import build_report
 from fairlead.results.report.ending import format_run_summary
-from fairlead.run.automatic import preview_settings
-from fairlead.run.fork import fork
-from fairlead.run.resolve import resolve
+from fairlead.run.afterwards.fork import fork
+from fairlead.run.inputs.automatic import preview_settings
+from fairlead.run.settings.resolve import resolve
 
 PAIRS = [{"prompt": f"why {n}?", "chosen": " the fuse is loose", "rejected": f" {n * 7919}"} for n in range(120)]
 QUICK_SEPARATION = {"dpo.beta": 1.0, "optim.schedule": "constant", "train.log_every": 1}

@@ -23,8 +23,8 @@ from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import Interrupted, RunError
 from fairlead.inference.chat import chat
 from fairlead.results.report.ending import format_run_summary
-from fairlead.run import save
-from fairlead.run.fork import fork, resume
+from fairlead.run.afterwards.fork import fork, resume
+from fairlead.run.ending import save
 
 PEAK = 2
 PROMPTS = [{"prompt": f"is the {fault} of the {topic} loose?"} for topic in TOPICS for fault in FAULTS]

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, TOPICS, build_run_settings, write_jsonl_rows
 
 import fairlead
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from fairlead.run.train import RunResult
 
 BASE_SETTINGS = {"model.scratch": SCRATCH, "data.eval_fraction": 0.0, "train.num_samples": 0}

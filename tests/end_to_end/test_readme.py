@@ -21,7 +21,7 @@ from fairlead.apps.cli import app
 from fairlead.apps.pipeline import run as pipeline
 from fairlead.config.files import parse_override
 from fairlead.data.prepare import check_options
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 pytestmark = pytest.mark.whole_runs
 

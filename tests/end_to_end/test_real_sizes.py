@@ -13,10 +13,10 @@ import fairlead
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.offline import reference
 from fairlead.errors import Terminated, TrainingError
-from fairlead.run import disk
+from fairlead.run.loading import disk
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 from fairlead.training import gradient
 
 SETTINGS = {"train.steps": 2, "optim.learning_rate": 0.01, "data.eval_fraction": 0, "train.num_samples": 0}

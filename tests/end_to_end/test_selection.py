@@ -189,6 +189,6 @@ def test_an_automatic_limit_is_raised_and_the_same_command_resumes_with_it(tmp_p
 
 @pytest.mark.parametrize("cause", ["explicit", "memory"])
 def test_a_limit_that_cannot_be_raised_gets_a_warning(tmp_path, capsys, monkeypatch, cause):
-    monkeypatch.setattr("fairlead.run.memory_planner.MemoryPlanner.fits", lambda *_: cause != "memory")
+    monkeypatch.setattr("fairlead.run.loading.memory_planner.MemoryPlanner.fits", lambda *_: cause != "memory")
     train_long_thinker(tmp_path, {"rloo.max_new_tokens": 128} if cause == "explicit" else {})
     assert capsys.readouterr().err.count("of the responses were cut off at rloo.max_new_tokens=128") == 1

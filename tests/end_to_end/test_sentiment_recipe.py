@@ -13,8 +13,8 @@ import fairlead
 from fairlead.data.prepare import prepare
 from fairlead.data.prepared import prepare_in_cache
 from fairlead.errors import ConfigError, DataError
-from fairlead.run.data import PythonInputs, load_data
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import PythonInputs, load_data
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Prompt
 
 RECIPE, COMMIT = "imdb-sentiment-gpt2", "0123456789" * 4

@@ -12,7 +12,7 @@ from fairlead.evaluation import crossval
 from fairlead.evaluation.crossval import cross_validate, group_key
 from fairlead.results.diagnostics.baselines import compare, describe_verdict
 from fairlead.results.diagnostics.statistics import Estimate
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Message, Preference
 
 # All responses have the same length, so only the words separate chosen from rejected.

@@ -15,7 +15,7 @@ from fairlead.apps.pipeline.spec import read_pipeline, require_inputs
 from fairlead.config.files import list_builtin_files, parse_override, parse_yaml
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from tests.fuzz.hostile import (
     allow_fairlead_errors,
     check_property,

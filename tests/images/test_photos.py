@@ -146,7 +146,7 @@ def test_a_run_of_version_0_3_resumes_with_reduced_photos_and_a_notice(get_model
     write_rows(8)
     inputs = {"model": get_model("idefics3"), "data": "rows.jsonl"}
     with monkeypatch.context() as former, stop_after_step(1), pytest.raises(Terminated):
-        former.setattr("fairlead.run.data.REDUCED_SIZE", -1)
+        former.setattr("fairlead.run.inputs.data.REDUCED_SIZE", -1)
         fairlead.train("sft", SETTINGS, **inputs)
     store_as_version(Path("runs/sft"), 2)
     shutil.rmtree("cache")

@@ -64,7 +64,7 @@ def test_a_broken_path_changes_neither_weights_nor_samples(name, base, expected_
 def test_failing_previews_and_forecasts_do_not_end_a_run(base, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(NativeSampler, "generate_together", fail)
     monkeypatch.setattr("fairlead.run.memory.show.plan_run", fail)
-    monkeypatch.setattr("fairlead.run.disk.estimate_peak_bytes", fail)
+    monkeypatch.setattr("fairlead.run.loading.disk.estimate_peak_bytes", fail)
     result = train("sft", base, tmp_path / "sft", SGD)
     assert result.summary["status"] == "finished" and read_fallbacks(result.path) == {"memory_trace": "injected"}
     assert caplog.text.count("sample previews are skipped") == 1

@@ -386,17 +386,17 @@ run/interventions/save_best.py:
 - tests/run/test_selector.py
 _compat/interventions.py:
 - tests/released/test_f1f64bb.py
-run/selector.py:
+run/ending/selector.py:
 - tests/run/test_selector.py
 - tests/end_to_end/test_selection.py
-run/judging.py:
+run/ending/judging.py:
 - tests/end_to_end/test_selection.py
-run/stopping.py:
+run/loop/stopping.py:
 - tests/run/interventions/test_stops.py
 - tests/end_to_end/test_generic_recipes.py
 run/monitoring/probe.py:
 - tests/run/monitoring/test_probe_size.py
-run/ending.py:
+run/ending/finish.py:
 - tests/end_to_end/test_selection.py
 training/recovery.py:
 - tests/training/test_budget.py

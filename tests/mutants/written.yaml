@@ -1098,22 +1098,22 @@
   new: kl_from_start / 32
 
 - name: the selected weights are not saved
-  file: run/ending.py
+  file: run/ending/finish.py
   old: 'if final.candidate != decision.default.candidate:'
   new: 'if False:'
 
 - name: a peak is confirmed on the prompts that chose it
-  file: run/judging.py
+  file: run/ending/judging.py
   old: if selection.reason == "past its peak" and
   new: if False and
 
 - name: the verdict hides that the last weights were replaced
-  file: run/judging.py
+  file: run/ending/judging.py
   old: replaces_last=True
   new: replaces_last=False
 
 - name: the step before an over-optimisation is not pinned
-  file: run/selector.py
+  file: run/ending/selector.py
   old: (self._best.step, self._monitor.best_step)
   new: (self._best.step,)
 
@@ -1128,7 +1128,7 @@
   new: ''
 
 - name: a run goes back to a lost checkpoint
-  file: run/selector.py
+  file: run/ending/selector.py
   old: ' and candidates.has_checkpoint(overoptimisation.best_step)'
   new: ''
 
@@ -1138,57 +1138,57 @@
   new: '"save_best": True'
 
 - name: the check overrules a second reward
-  file: run/selector.py
+  file: run/ending/selector.py
   old: ' and overoptimisation.is_indirect'
   new: ''
 
 - name: a check that did not run overrules the logs
-  file: run/selector.py
+  file: run/ending/selector.py
   old: ' and is_checked:'
   new: ':'
 
 - name: requested weights are replaced
-  file: run/selector.py
+  file: run/ending/selector.py
   old: ' and not default.is_requested'
   new: ''
 
 - name: a lost checkpoint is a candidate
-  file: run/selector.py
+  file: run/ending/selector.py
   old: ' and candidates.has_checkpoint(step)'
   new: ''
 
 - name: training scores outrank held-out scores
-  file: run/selector.py
+  file: run/ending/selector.py
   old: (training_scores, heldout_scores)
   new: (heldout_scores, training_scores)
 
 - name: the trained model is not saved before the check
-  file: run/ending.py
+  file: run/ending/finish.py
   old: self._save_default(default.candidate)
   new: pass
 
 - name: the caller receives the last weights
-  file: run/ending.py
+  file: run/ending/finish.py
   old: self._candidates.load(final.candidate)
   new: pass
 
 - name: a skipped check is not in the verdict
-  file: run/ending.py
+  file: run/ending/finish.py
   old: final.verdict.warnings += self._warnings
   new: pass
 
 - name: the last weights are discarded
-  file: run/ending.py
+  file: run/ending/finish.py
   old: ' and self._save_as_run(directory.last, default, directory.model)'
   new: ''
 
 - name: select_model=false is ignored
-  file: run/ending.py
+  file: run/ending/finish.py
   old: if decision.replaces_default and
   new: if
 
 - name: best has the last weights
-  file: run/ending.py
+  file: run/ending/finish.py
   old: self._candidates.use(model.candidate)
   new: self._candidates.use(Candidate(self._stage.step()))
 
@@ -1218,7 +1218,7 @@
   new: pass
 
 - name: a run that runs dry is not evaluated
-  file: run/stopping.py
+  file: run/loop/stopping.py
   old: is_abrupt=had_steps_left
   new: is_abrupt=False
 

@@ -15,7 +15,7 @@ from typing import Any
 from unittest import mock
 
 from fairlead.errors import Terminated
-from fairlead.run.fork import resume
+from fairlead.run.afterwards.fork import resume
 from fairlead.training.checkpointer import Checkpointer
 
 

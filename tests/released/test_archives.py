@@ -17,7 +17,7 @@ from fairlead.data.records import load_records
 from fairlead.errors import RunError, Terminated
 from fairlead.models.merge import merge
 from fairlead.results.tracking import RunDirectory, tree_sha256
-from fairlead.run.fork import fork, resume
+from fairlead.run.afterwards.fork import fork, resume
 from fairlead.training.checkpoint import RunState
 from fairlead.types import Preference
 from tests.released.archives import COMMANDS, DATA, RELEASES, read_json, read_notices, read_released_losses, unpack

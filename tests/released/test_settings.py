@@ -8,7 +8,7 @@ import yaml
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
 from fairlead.results.tracking.upgrade import upgrade_metrics, upgrade_recipe, upgrade_sweep
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from tests.released.archives import HERE, RELEASES, read_json
 
 ADDED = {

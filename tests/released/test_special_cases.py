@@ -15,7 +15,7 @@ from fairlead.inference.chat import chat
 from fairlead.models.loading.load import find_base
 from fairlead.models.merge import merge
 from fairlead.rollout.store import RolloutStore
-from fairlead.run.fork import resume
+from fairlead.run.afterwards.fork import resume
 from fairlead.types import Prompt, Rollout
 from tests.released import stopping_rules
 from tests.released.archives import read_notices, read_released_losses, unpack

@@ -13,10 +13,12 @@ from tests.scripted import save_scripted_model
 from tests.tiny import relative_error
 
 from fairlead.results.tracking.upgrade import upgrade_recipe
-from fairlead.run import disk, save, train
+from fairlead.run import train
+from fairlead.run.ending import save
+from fairlead.run.loading import disk
 from fairlead.run.monitoring import candidates
 from fairlead.run.monitoring.candidates import has_compact_checkpoints
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from fairlead.training import checkpoint, checkpointer, gathering, loop
 
 pytestmark = [pytest.mark.whole_runs, pytest.mark.slow]

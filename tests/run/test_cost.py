@@ -22,8 +22,8 @@ from fairlead.run.cost import forecast, show, speed
 from fairlead.run.cost.show import format_roughly
 from fairlead.run.cost.speed import Speed
 from fairlead.run.cost.work import DataSize, Machine, estimate_duration
-from fairlead.run.defaults import choose_settings
 from fairlead.run.interventions.catalog import Job
+from fairlead.run.settings.defaults import choose_settings
 from fairlead.utils import system
 from fairlead.utils.files import file_sha256
 

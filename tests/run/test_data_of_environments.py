@@ -2,8 +2,8 @@
 
 import pytest
 
-from fairlead.run.data import PythonInputs, load_splits
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import PythonInputs, load_splits
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Prompt
 
 EMPTY = ({"role": "user", "content": ""},)

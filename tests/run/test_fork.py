@@ -15,7 +15,7 @@ from tests.end_to_end.rows import PROMPTS, ROWS, SCRATCH, build_run_settings, wr
 import fairlead
 from fairlead.errors import CheckpointError, ConfigError, FairleadError, RunError
 from fairlead.results.tracking import tree_sha256
-from fairlead.run.fork import fork, resume
+from fairlead.run.afterwards.fork import fork, resume
 
 REWARD = "tests.end_to_end.rows:brevity"
 KEEP_CHECKPOINTS = {"model.scratch": SCRATCH, "train.save_every": 1, "train.keep_checkpoints": 9}

@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 import fairlead
 from fairlead.apps.cli import app
 from fairlead.errors import FairleadError, RunError
-from fairlead.run.identity import find_changes
-from fairlead.run.input_hashes import identify_input, list_changed_inputs
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.identity import find_changes
+from fairlead.run.settings.input_hashes import identify_input, list_changed_inputs
+from fairlead.run.settings.resolve import resolve
 
 SHORT = QUICK | {"train.steps": 2, "train.check_prompts": 0}
 

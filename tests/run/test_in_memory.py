@@ -13,8 +13,8 @@ from transformers import TrainerCallback
 
 import fairlead
 from fairlead.errors import DataError, ModelError, RunError
-from fairlead.run.fork import resume
-from fairlead.run.in_memory import INITIAL_WEIGHTS, _fingerprint
+from fairlead.run.afterwards.fork import resume
+from fairlead.run.inputs.in_memory import INITIAL_WEIGHTS, _fingerprint
 from fairlead.types import Prompt
 
 LORA = {"model.adapter": {"rank": 2}}

@@ -6,12 +6,12 @@ import pytest
 
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.selection import Candidate, Selection
-from fairlead.run import selector
+from fairlead.run.ending import selector
+from fairlead.run.ending.selector import ModelSelector, SavedWeights, compare_weights, find_peaks, list_earlier
 from fairlead.run.interventions.applied import Interventions
 from fairlead.run.interventions.catalog import CATALOG, Job, choose_interventions
 from fairlead.run.interventions.opening import UNITS
-from fairlead.run.resolve import resolve
-from fairlead.run.selector import ModelSelector, SavedWeights, compare_weights, find_peaks, list_earlier
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.early_stopping import BestStep
 from fairlead.types import Progress, Ranks
 

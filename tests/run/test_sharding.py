@@ -14,7 +14,7 @@ from tests.scripted import save_scripted_model
 from tests.tiny import relative_error
 
 import fairlead
-from fairlead.run import build
+from fairlead.run.loading import build
 
 pytestmark = [pytest.mark.whole_runs, pytest.mark.slow]
 

@@ -16,8 +16,8 @@ from fairlead.models.merge import merge
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.policy import load_policy
 from fairlead.rollout.rewards import open_model
-from fairlead.run.rendering import build_renderer
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.rendering import build_renderer
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Preference, Prompt, Sampling
 
 TEXTS = [("Hi", "Hello!"), ("Which bird is small?", "No.")]

@@ -14,10 +14,10 @@ from fairlead.apps.inspection import inspect
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import RunError, Terminated
 from fairlead.results.tracking.upgrade import upgrade_recipe
-from fairlead.run.data_length import list_length_limits
-from fairlead.run.identity import find_changes
+from fairlead.run.inputs.data_length import list_length_limits
 from fairlead.run.memory import sizes
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.identity import find_changes
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Demonstration, Prompt
 
 pytestmark = pytest.mark.whole_runs

@@ -3,9 +3,9 @@
 import pytest
 
 from fairlead.config.automatic import chosen_values, replace_chosen
-from fairlead.run.automatic import describe_choices
-from fairlead.run.defaults import balance_labels, choose_settings, scale_for_length
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.automatic import describe_choices
+from fairlead.run.settings.defaults import balance_labels, choose_settings, scale_for_length
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Labelled
 
 GENERIC_RECIPES = (

@@ -12,8 +12,8 @@ from tests.end_to_end.rows import ALGORITHM_SETTINGS, ROWS, SCRATCH, SETTINGS, b
 from torch import Tensor
 
 from fairlead.algorithms import find
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.resolve import resolve
+from fairlead.run.loading.build import PythonInputs, assemble
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.gradient import backward
 from fairlead.training.sharded_tensors import get_local_rows, get_local_shard
 from fairlead.types import Ranks

@@ -18,9 +18,9 @@ from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import MemoryLimitError, TrainingError
 from fairlead.models.roles import Models
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import plan_run, with_budget
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.budget import TokenBudget
 from fairlead.training.early_stopping import EarlyStopping
 from fairlead.training.recovery import Recovery
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.whole_runs
 @pytest.fixture(autouse=True)
 def _skip_trial(monkeypatch):
     """These tests are about a step that runs out of memory although the trial before training did not."""
-    monkeypatch.setattr("fairlead.run.memory_planner.MemoryPlanner.try_largest_batch", lambda *_: None)
+    monkeypatch.setattr("fairlead.run.loading.memory_planner.MemoryPlanner.try_largest_batch", lambda *_: None)
 
 
 def train_dpo(folder: Path, **overrides: Any) -> Path:

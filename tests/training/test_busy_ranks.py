@@ -9,8 +9,8 @@ from tests.end_to_end.runs import make_train_fn, read_metrics
 from tests.ranks import launch_ranks, run_on_ranks
 
 from fairlead.models.roles import Models
-from fairlead.run.resolve import resolve
-from fairlead.run.sharding import find_obstacle
+from fairlead.run.loading.sharding import find_obstacle
+from fairlead.run.settings.resolve import resolve
 from fairlead.training import launch
 
 
@@ -27,18 +27,18 @@ def test_ranks_wait_beyond_the_timeout_for_one_that_is_busy(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", ["none", "full"])
 def test_every_slow_phase_of_the_main_rank_is_announced(shard, tmp_path, monkeypatch):
-    import fairlead.run.build
-    import fairlead.run.save
+    import fairlead.run.ending.save
+    import fairlead.run.loading.build
     import fairlead.run.train
     import fairlead.training.checkpoint
 
     phases = [
         (fairlead.run.train, "fingerprint_inputs"),
         (fairlead.run.train, "check_saveable"),
-        (fairlead.run.build, "load_splits"),
-        (fairlead.run.build, "load_start"),
+        (fairlead.run.loading.build, "load_splits"),
+        (fairlead.run.loading.build, "load_start"),
         (fairlead.training.checkpoint, "file_sha256"),
-        (fairlead.run.save, "save_model"),
+        (fairlead.run.ending.save, "save_model"),
     ]
     train = make_train_fn("sft", tmp_path, **{"train.timeout": "5s", "train.shard": shard, "train.steps": 1})
 
@@ -69,7 +69,7 @@ def test_the_same_command_continues_a_sharded_run_that_ran_out_of_memory(phase, 
         return forward(models, batch, *args, **kwargs)
 
     monkeypatch.setattr(Models, "forward", limit_memory)
-    monkeypatch.setattr("fairlead.run.memory_planner.AMPLE_FACTOR", float("inf"))
+    monkeypatch.setattr("fairlead.run.loading.memory_planner.AMPLE_FACTOR", float("inf"))
     failures = []
     while isinstance(result := launch_ranks(2, tmp_path / "ranks", train)[1], str) and len(failures) < 4:
         failures.append(result)

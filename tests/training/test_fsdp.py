@@ -24,8 +24,8 @@ from fairlead.algorithms import find, sft
 from fairlead.data.pack import token_batch
 from fairlead.errors import ConfigError
 from fairlead.models.roles import Models
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.resolve import resolve
+from fairlead.run.loading.build import PythonInputs, assemble
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.fsdp import shard
 from fairlead.training.gradient import backward
 from fairlead.training.sharded_tensors import StoredTensors, get_local_rows, get_local_shard, write

@@ -87,9 +87,9 @@ def _try_model(model: str | None, settings: Sequence[str], folder: Path, report:
     from fairlead.models.fast.fast_paths import FALLBACKS
     from fairlead.ops.onednn import cpu_name
     from fairlead.rollout.engines import open_sampler
-    from fairlead.run.build import PythonInputs, assemble
-    from fairlead.run.inherit import fetch_config
-    from fairlead.run.resolve import resolve
+    from fairlead.run.loading.build import PythonInputs, assemble
+    from fairlead.run.settings.inherit import fetch_config
+    from fairlead.run.settings.resolve import resolve
     from fairlead.training.gradient import backward
     from fairlead.training.optim import Optimizer
     from fairlead.types import Prompt, Sampling

@@ -1,4 +1,4 @@
-"""Bookkeeping for settings whose value is `auto`. The rules that choose their values are in `fairlead.run.defaults`.
+"""Bookkeeping for settings whose value is `auto`. The rules for their values are in `run.settings.defaults`.
 
 Fields of the schema always contain ordinary values. `Recipe.auto` maps each automatic setting to `auto` while it is
 pending, and to the chosen value afterwards. A run's recipe.yaml contains the chosen values and repeats them in the

@@ -34,9 +34,9 @@ from fairlead.results.diagnostics.statistics import (
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_plan
 from fairlead.rollout.rewards import open_model
-from fairlead.run.data import PythonInputs, prepare_data
-from fairlead.run.identity import find_changes
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import PythonInputs, prepare_data
+from fairlead.run.settings.identity import find_changes
+from fairlead.run.settings.resolve import resolve
 from fairlead.run.train import run_stage
 from fairlead.types import Preference
 from fairlead.utils.devices import pick_device

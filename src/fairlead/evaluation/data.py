@@ -17,9 +17,9 @@ from fairlead.errors import ConfigError
 from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.images.locations import use_image_settings
 from fairlead.results.tracking.results import resolve_recipe_path
-from fairlead.run.build import PythonInputs
-from fairlead.run.data import follow_manifest, load_splits
-from fairlead.run.manifest import get_revisions
+from fairlead.run.inputs.data import follow_manifest, load_splits
+from fairlead.run.loading.build import PythonInputs
+from fairlead.run.loading.manifest import get_revisions
 from fairlead.types import Demonstration, Preference, Prompt, Record, Text
 from fairlead.utils import messages
 

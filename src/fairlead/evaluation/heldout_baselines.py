@@ -17,8 +17,8 @@ from fairlead.evaluation.reward_quality import pair_margins
 from fairlead.results.diagnostics.baselines import compare
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards import open_model
-from fairlead.run.build import PythonInputs
-from fairlead.run.data import follow_manifest, load_data
+from fairlead.run.inputs.data import follow_manifest, load_data
+from fairlead.run.loading.build import PythonInputs
 from fairlead.types import Preference
 from fairlead.utils.devices import pick_device
 

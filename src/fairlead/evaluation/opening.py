@@ -20,8 +20,8 @@ from fairlead.models.roles import Models
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_results_folder, get_run_folder, identify_model, resolve_recipe_path
 from fairlead.rollout import policy
-from fairlead.run.manifest import FORMAT_VERSION, format_now, read_versions
-from fairlead.run.resolve import resolve
+from fairlead.run.loading.manifest import FORMAT_VERSION, format_now, read_versions
+from fairlead.run.settings.resolve import resolve
 
 NO_LENGTH_LIMIT = 2**20
 """The context length of a model that has no limit on its positions."""

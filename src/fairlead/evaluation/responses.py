@@ -41,7 +41,7 @@ from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, build_reasoning_fields
-from fairlead.run.data_length import extend_length_limit
+from fairlead.run.inputs.data_length import extend_length_limit
 from fairlead.types import (
     Advance,
     Demonstration,

@@ -17,13 +17,13 @@ from fairlead.images.processor import unwrap_processor
 from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.lora.given import read_given_adapter
 from fairlead.rollout.rewards.loaded import LoadedReward
-from fairlead.run.callbacks import create_callbacks
-from fairlead.run.data import PythonInputs
-from fairlead.run.handover import find_wrapper
-from fairlead.run.in_memory import UnfinishedRun, get_unfinished
-from fairlead.run.inherit import inherit_settings
+from fairlead.run.inputs.data import PythonInputs
+from fairlead.run.inputs.in_memory import UnfinishedRun, get_unfinished
+from fairlead.run.loading.handover import find_wrapper
+from fairlead.run.loop.callbacks import create_callbacks
 from fairlead.run.memory.meta import copy_config
-from fairlead.run.resolve import list_example_task, resolve
+from fairlead.run.settings.inherit import inherit_settings
+from fairlead.run.settings.resolve import list_example_task, resolve
 
 Location = str | os.PathLike[str]
 """A path, a Hub ID, or the `RunResult` of an earlier stage."""

@@ -27,21 +27,18 @@ from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
-from fairlead.run import own_base
 from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location, read_arguments
-from fairlead.run.build import LoadedRun, PythonInputs, RunSetup, assemble, load_run
-from fairlead.run.callbacks import Callback
-from fairlead.run.command import describe_restart
 from fairlead.run.cost.show import announce_cost
-from fairlead.run.data import describe_unpinned, require_prepared
-from fairlead.run.disk import describe_disk
-from fairlead.run.evaluation import build_evaluation
-from fairlead.run.handover import UserModel, release, take_adapter_weights
-from fairlead.run.in_memory import INITIAL_WEIGHTS, ModelReset, fingerprint_rows, mark_finished, remember_start
-from fairlead.run.inherit import describe_inherited, fetch_config
-from fairlead.run.input_hashes import Entry, list_edited_functions
-from fairlead.run.length_limit import make_room, raise_length_limit
-from fairlead.run.manifest import (
+from fairlead.run.inputs.command import describe_restart
+from fairlead.run.inputs.data import describe_unpinned, require_prepared
+from fairlead.run.inputs.in_memory import INITIAL_WEIGHTS, ModelReset, fingerprint_rows, mark_finished, remember_start
+from fairlead.run.inputs.preflight import require_packages
+from fairlead.run.loading import own_base
+from fairlead.run.loading.build import LoadedRun, PythonInputs, RunSetup, assemble, load_run
+from fairlead.run.loading.disk import describe_disk
+from fairlead.run.loading.handover import UserModel, release, take_adapter_weights
+from fairlead.run.loading.length_limit import make_room, raise_length_limit
+from fairlead.run.loading.manifest import (
     describe_upgrade,
     fingerprint_inputs,
     get_revisions,
@@ -49,11 +46,14 @@ from fairlead.run.manifest import (
     restore_threads,
     write_manifest,
 )
-from fairlead.run.preflight import require_packages
-from fairlead.run.resolve import follow_adapter, locate_run, refuse_finished, store_changed_settings
-from fairlead.run.restart import record_remedies
+from fairlead.run.loading.restart import record_remedies
+from fairlead.run.loop.callbacks import Callback
+from fairlead.run.loop.evaluation import build_evaluation
+from fairlead.run.loop.training_plan import TrainingPlan, plan_training
+from fairlead.run.settings.inherit import describe_inherited, fetch_config
+from fairlead.run.settings.input_hashes import Entry, list_edited_functions
+from fairlead.run.settings.resolve import follow_adapter, locate_run, refuse_finished, store_changed_settings
 from fairlead.run.trainer import TrainingRun, ignore_message
-from fairlead.run.training_plan import TrainingPlan, plan_training
 from fairlead.training.distributed import start
 from fairlead.types import Algorithm, Ranks
 from fairlead.utils import messages

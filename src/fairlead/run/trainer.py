@@ -20,12 +20,18 @@ from fairlead.results.diagnostics.rules.catalog import MAX_BFLOAT16_MISMATCH, MA
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.wording import format_verdict
 from fairlead.results.tracking import Console, MetricsLog, ProgressLines, RunDirectory, open_sink
-from fairlead.run.callbacks import Callbacks
-from fairlead.run.data import PythonInputs
-from fairlead.run.ending import Ending
-from fairlead.run.evaluation import evaluate_and_log, is_evaluation_step, schedule_evaluation
-from fairlead.run.handover import UserModel
-from fairlead.run.manifest import BudgetNote, FastPathRecorder
+from fairlead.run.ending.finish import Ending
+from fairlead.run.ending.save import build_summary
+from fairlead.run.ending.selector import ModelSelector
+from fairlead.run.inputs.data import PythonInputs
+from fairlead.run.loading.handover import UserModel
+from fairlead.run.loading.manifest import BudgetNote, FastPathRecorder
+from fairlead.run.loading.restart import adopt_remedies
+from fairlead.run.loop.callbacks import Callbacks
+from fairlead.run.loop.evaluation import evaluate_and_log, is_evaluation_step, schedule_evaluation
+from fairlead.run.loop.signals import StopRequest, stop_signals
+from fairlead.run.loop.stopping import Stopping
+from fairlead.run.loop.training_plan import TrainingPlan
 from fairlead.run.monitoring.alarms import Alarms
 from fairlead.run.monitoring.candidates import Candidates, has_compact_checkpoints
 from fairlead.run.monitoring.first_epoch import FirstEpoch
@@ -33,12 +39,6 @@ from fairlead.run.monitoring.movement import MovementCheck
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.run.monitoring.previews import SampledResponses
 from fairlead.run.monitoring.response_check import can_check_responses
-from fairlead.run.restart import adopt_remedies
-from fairlead.run.save import build_summary
-from fairlead.run.selector import ModelSelector
-from fairlead.run.signals import StopRequest, stop_signals
-from fairlead.run.stopping import Stopping
-from fairlead.run.training_plan import TrainingPlan
 from fairlead.training.checkpoint import RunState, Stateful, find_latest_checkpoint
 from fairlead.training.checkpointer import Checkpointer
 from fairlead.training.early_stopping import BestStep

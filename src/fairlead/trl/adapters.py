@@ -16,7 +16,7 @@ from fairlead.models.lora.given import is_trained, list_adapter_weights
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.lora.rounding import merge_and_unload
 from fairlead.models.lora.targets import get_embeddings, is_tied
-from fairlead.run.handover import find_wrapper
+from fairlead.run.loading.handover import find_wrapper
 from fairlead.utils import messages
 
 

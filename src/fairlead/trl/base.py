@@ -23,11 +23,11 @@ from fairlead.errors import ConfigError, RunError
 from fairlead.models.architecture import get_router_loss_coef
 from fairlead.results.diagnostics.wording import format_verdict
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.data import PythonInputs
-from fairlead.run.fork import rewind
-from fairlead.run.in_memory import find_start
-from fairlead.run.manifest import fingerprint_inputs, hash_weights, require_same_inputs, view_base
-from fairlead.run.resolve import match_stored_recipe
+from fairlead.run.afterwards.fork import rewind
+from fairlead.run.inputs.data import PythonInputs
+from fairlead.run.inputs.in_memory import find_start
+from fairlead.run.loading.manifest import fingerprint_inputs, hash_weights, require_same_inputs, view_base
+from fairlead.run.settings.resolve import match_stored_recipe
 from fairlead.run.train import RunResult, evaluate_stage, run_stage
 from fairlead.training.checkpoint import list_checkpoints
 from fairlead.trl import configs, saving, tokenized

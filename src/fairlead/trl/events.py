@@ -12,7 +12,7 @@ from typing import Any
 from transformers import TrainerCallback, TrainerControl
 
 from fairlead.errors import ConfigError
-from fairlead.run.callbacks import StepEvent
+from fairlead.run.loop.callbacks import StepEvent
 from fairlead.trl.checkpoints import CheckpointFolders
 from fairlead.trl.metrics import convert_heldout, convert_training, get_best_key
 from fairlead.trl.settings import count_interval, find_first_evaluation

@@ -19,8 +19,8 @@ from fairlead.images.processor import SIZE_KEY
 from fairlead.models.architecture import get_max_positions
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.arguments import read_arguments
-from fairlead.run.data import PythonInputs, store_images_for
-from fairlead.run.in_memory import UnfinishedRun
+from fairlead.run.inputs.data import PythonInputs, store_images_for
+from fairlead.run.inputs.in_memory import UnfinishedRun
 from fairlead.trl.configs import OnlineConfig, SFTConfig
 from fairlead.trl.launch import convert_sharding
 from fairlead.trl.metrics import convert_best_metric

@@ -14,8 +14,8 @@ from fairlead.apps.cli import app
 from fairlead.apps.pipeline import plan as resolve_stages
 from fairlead.data.heldout import prompt_key
 from fairlead.errors import FairleadError
-from fairlead.run.data import PythonInputs, load_splits
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data import PythonInputs, load_splits
+from fairlead.run.settings.resolve import resolve
 from fairlead.utils import system
 
 ROWS = {

@@ -167,7 +167,7 @@ def test_a_final_comparison_that_fails_does_not_cost_the_result(monkeypatch):
     def fail(*_):
         raise MemoryLimitError("it does not fit")
 
-    monkeypatch.setattr("fairlead.run.chain.judge_against", fail)
+    monkeypatch.setattr("fairlead.run.afterwards.chain.judge_against", fail)
     result = align(settings={"sft": True}, method="dpo")
     assert respond(result) == KIND and "it does not fit" in result.summary["verdict"]["warnings"][-1]
 

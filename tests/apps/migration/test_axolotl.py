@@ -14,7 +14,7 @@ import pytest
 from fairlead.apps.migration import import_config
 from fairlead.apps.migration.axolotl import import_axolotl
 from fairlead.errors import ConfigError
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 QLORA = """\
 base_model: meta-llama/Llama-3.2-3B

@@ -15,7 +15,7 @@ from fairlead.apps.migration import adapters, arguments_keys, axolotl_keys, llam
 from fairlead.apps.migration.draft import Conversion
 from fairlead.apps.migration.trlx_keys import COMMON, PEFT, PPO, RFT, SAMPLING
 from fairlead.config import Recipe
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 GUIDE = Path(__file__).parents[3] / "docs" / "reference" / "other-toolkits.md"
 SECTIONS = re.split(r"^## ", GUIDE.read_text("utf-8"), flags=re.MULTILINE)[1:]

@@ -20,7 +20,7 @@ from fairlead.apps.migration import Imported, import_config
 from fairlead.apps.migration.trl import import_trl
 from fairlead.apps.migration.trl_keys import KNOWN, TRAINERS
 from fairlead.errors import ConfigError
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.optim import learning_rate_factor
 
 

@@ -22,7 +22,7 @@ from fairlead.apps.migration import Imported, import_config
 from fairlead.apps.migration.trlx import import_trlx
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.optim import learning_rate_factor
 
 OPT: dict[str, Any] = {

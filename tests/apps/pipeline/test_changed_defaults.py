@@ -123,7 +123,7 @@ def test_a_stopped_pipeline_keeps_its_heldout_prompts_in_all_stages(change_defau
         run_pipeline()
 
     change_defaults({"data.eval_fraction": fraction, "optim.learning_rate": 1e-2})
-    monkeypatch.setattr("fairlead.run.data.choose_heldout_size", lambda num_prompts: num_prompts // 2)
+    monkeypatch.setattr("fairlead.run.inputs.data.choose_heldout_size", lambda num_prompts: num_prompts // 2)
     assert run_pipeline() == {"sft": "continued", "dpo": "ran", "report": "ran"}
     assert read_losses(SFT) == read_losses(Path("runs/whole/sft"))
     assert read_heldout(SFT) == read_heldout(DPO) == read_heldout(Path("runs/whole/sft")) != []

@@ -11,7 +11,7 @@ from fairlead.apps.pipeline.processes import find_dependencies
 from fairlead.apps.pipeline.spec import COMMANDS, read_pipeline
 from fairlead.config.files import parse_yaml
 from fairlead.errors import ConfigError
-from fairlead.run.input_hashes import hash_input
+from fairlead.run.settings.input_hashes import hash_input
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "guides" / "pipelines.md").read_text("utf-8")
 EXAMPLE = parse_yaml("".join(re.findall(r"```yaml\n(.*?)```", GUIDE, re.DOTALL)), "pipelines.md")

@@ -27,9 +27,9 @@ from fairlead.data.records import load_records
 from fairlead.data.sources.labels import FILE
 from fairlead.evaluation.data import load_held_out
 from fairlead.evaluation.opening import open_runs
-from fairlead.run.build import PythonInputs
-from fairlead.run.data import load_data
-from fairlead.run.manifest import fingerprint_inputs
+from fairlead.run.inputs.data import load_data
+from fairlead.run.loading.build import PythonInputs
+from fairlead.run.loading.manifest import fingerprint_inputs
 from fairlead.run.train import train
 from fairlead.types import Preference
 from fairlead.utils.files import lock

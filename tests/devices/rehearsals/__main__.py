@@ -4,7 +4,7 @@ import argparse
 import contextlib
 from tempfile import TemporaryDirectory
 
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from tests.devices.rehearsals.jobs import GB, JOBS, SHARDED_JOBS
 from tests.devices.rehearsals.machine import widen_matmuls
 from tests.devices.rehearsals.rehearse import NUM_STEPS, rehearse

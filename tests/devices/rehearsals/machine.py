@@ -76,7 +76,7 @@ def imitate(machine, patch):
     patch.setattr(adapters, "read_adapter_settings", read_settings)
     patch.setattr(adapters, "_load_weights", lambda *args: is_planning() or load_weights(*args))
     patch.setattr("fairlead.models.roles.role_layout.read_adapter_score", read_score)
-    for module in ("memory.meta", "run.build", "run.arguments"):
+    for module in ("run.memory.meta", "run.loading.build", "run.arguments"):
         patch.setattr(f"fairlead.{module}.copy_config", read_published_config)
     patch.setattr(plan, "pick_device", lambda _: meta.META)
     patch.setattr(
@@ -89,7 +89,7 @@ def imitate(machine, patch):
     patch.setattr(devices, "has_only_fast_fp16", lambda _: not machine.has_bfloat16)
     patch.setattr(devices, "has_own_memory", lambda _: True)
     patch.setattr("fairlead.images.processor.CPU_SIZE", GPU_SIZE)
-    patch.setattr("fairlead.run.images.CPU_SIZE", GPU_SIZE)
+    patch.setattr("fairlead.run.inputs.images.CPU_SIZE", GPU_SIZE)
     return usage
 
 

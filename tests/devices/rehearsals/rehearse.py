@@ -18,11 +18,11 @@ from fairlead.apps import cli
 from fairlead.config import Recipe
 from fairlead.models import image_inputs
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
-from fairlead.run import build, disk, length_limit
-from fairlead.run.callbacks import Callbacks
+from fairlead.run.loading import build, disk, length_limit
+from fairlead.run.loading.memory_planner import MemoryPlanner
+from fairlead.run.loop.callbacks import Callbacks
 from fairlead.run.memory import sizes
 from fairlead.run.memory.plan import Plan
-from fairlead.run.memory_planner import MemoryPlanner
 from fairlead.utils import system
 from tests.devices.rehearsals import models
 from tests.devices.rehearsals.machine import imitate

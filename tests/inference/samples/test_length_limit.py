@@ -6,8 +6,8 @@ from tests.end_to_end.rows import ROWS, SCRATCH, build_run_settings
 import fairlead
 from fairlead.errors import ConfigError
 from fairlead.evaluation.opening import open_model
-from fairlead.run.data_length import extend_length_limit, fit_all_prompts
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data_length import extend_length_limit, fit_all_prompts
+from fairlead.run.settings.resolve import resolve
 from fairlead.run.train import train
 from fairlead.types import Prompt
 

@@ -16,11 +16,11 @@ from fairlead.errors import DataError
 from fairlead.evaluation import evaluate
 from fairlead.models.saving.save import save_model
 from fairlead.results.tracking import file_sha256
-from fairlead.run.build import PythonInputs
-from fairlead.run.manifest import fingerprint_inputs
+from fairlead.run.loading.build import PythonInputs
+from fairlead.run.loading.manifest import fingerprint_inputs
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 from fairlead.run.train import train
 
 SMALL = {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH}

@@ -11,7 +11,7 @@ from fairlead.errors import ConfigError
 from fairlead.run.interventions.catalog import CATALOG, choose_interventions, warn_of_obstacles
 from fairlead.run.interventions.objective import preview_job, preview_objective
 from fairlead.run.interventions.opening import UNITS
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 JUDGE = {"judge": "http://127.0.0.1:1/v1", "rubric": "Decline."}
 CORRECTIONS = [

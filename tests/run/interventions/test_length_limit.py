@@ -13,7 +13,7 @@ from tests.scripted import END, START
 
 from fairlead.errors import Terminated
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.fork import resume
+from fairlead.run.afterwards.fork import resume
 from fairlead.run.interventions.growing_length_limit import GrowingLengthLimit
 
 pytestmark = pytest.mark.whole_runs

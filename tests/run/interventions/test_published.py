@@ -7,8 +7,8 @@ from tests.end_to_end.rows import DEMONSTRATIONS, ONLINE, PAIRS, ROWS, SCRATCH, 
 
 import fairlead
 from fairlead.algorithms import find
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.resolve import resolve
+from fairlead.run.loading.build import PythonInputs, assemble
+from fairlead.run.settings.resolve import resolve
 from fairlead.training import loop
 from fairlead.training.optim import Optimizer
 

@@ -13,10 +13,10 @@ from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, me
 from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.engines.native import Job
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.defaults import scale_for_length
 from fairlead.run.interventions.applied import Interventions
-from fairlead.run.resolve import resolve
+from fairlead.run.loading.build import PythonInputs, assemble
+from fairlead.run.settings.defaults import scale_for_length
+from fairlead.run.settings.resolve import resolve
 
 PROMPTS = [{"prompt": f"Name the number {number}."} for number in range(64)]
 MODEL = {"model.path": None, "model.adapter": None, "tracking.console": False, "data.eval_fraction": 0}

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from fairlead.run.interventions.base import Setup
 from fairlead.run.interventions.evidence import MeasuredMovement, RoundEvidence, StepEvidence
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.kl_controller import Movement
 
 

@@ -11,10 +11,10 @@ from tests.tiny import CPU, build_tiny_base
 from fairlead.algorithms import find
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import plan_run
 from fairlead.run.memory.sizes import total
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.gradient import backward
 
 MODES = {

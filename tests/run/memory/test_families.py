@@ -6,10 +6,10 @@ from tests.census.models import TEN_FAMILIES, build_model, save_checkpoint
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from fairlead.algorithms import find
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory import sizes, trace
 from fairlead.run.memory.plan import plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 
 SMALL = ["data.max_length=64", "train.micro_batch_tokens=128"]
 

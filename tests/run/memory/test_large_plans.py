@@ -5,10 +5,10 @@ import pytest
 from fairlead.algorithms import find
 from fairlead.apps.inspection.plans import inspect_recipe
 from fairlead.config.files import list_builtin_files
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.other_models import VLLM
 from fairlead.run.memory.plan import plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 
 GB = 10**9
 SEVEN = ["model.path=llama-2-7b", "grpo.rollout_size=64", "data.max_length=640"]

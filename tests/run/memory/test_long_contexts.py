@@ -10,10 +10,10 @@ import pytest
 from transformers import LlamaConfig
 
 from fairlead.algorithms import find
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory import plan as planning
 from fairlead.run.memory.show import summary
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 
 GB = 10**9
 LLAMA_8B = {"hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32, "num_attention_heads": 32}

@@ -21,11 +21,11 @@ from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from fairlead.rollout.engines.kv_cache import PreallocatedLayer, create_decoding_cache
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import Plan, plan_run
 from fairlead.run.memory.show import summary
 from fairlead.run.memory.sizes import cache_bytes, parameter_sizes, quantised_bytes, state_bytes, total
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.gradient import backward
 from fairlead.training.optim import Optimizer
 from fairlead.utils.messages import WarningText

@@ -11,7 +11,7 @@ from tests.tiny import build_tiny_base
 import fairlead
 from fairlead.config import ModelSection
 from fairlead.errors import ConfigError
-from fairlead.run import build
+from fairlead.run.loading import build
 from fairlead.run.memory import sizes
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.run.memory.meta import META, build_meta_base

@@ -11,7 +11,7 @@ from fairlead.errors import ConfigError, FairleadError
 from fairlead.rollout.rewards import open_reward
 from fairlead.run.monitoring import content_judge
 from fairlead.run.monitoring.content_judge import create_pairwise_judge
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 pytestmark = pytest.mark.whole_runs
 # The responses have one length and no defect of form, so only their content tells them apart.

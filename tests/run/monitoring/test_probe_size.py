@@ -7,10 +7,10 @@ from tests.scripted import ADDS_BLOCK, save_scripted_model, write_chain
 from fairlead.algorithms import find
 from fairlead.apps.conformance.case import prompts
 from fairlead.apps.conformance.staged import assemble_run
-from fairlead.run.build import PythonInputs, assemble
 from fairlead.run.interventions.budget import MIN_MEASUREMENTS, PROBE_SHARE, schedule_measurements
+from fairlead.run.loading.build import PythonInputs, assemble
 from fairlead.run.monitoring.probe import PROBE_TOKENS, sample_offline_probe, sample_online_probe
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 
 def test_a_smaller_probe_reports_the_same_kl_per_response(tmp_path, monkeypatch):

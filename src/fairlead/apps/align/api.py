@@ -17,7 +17,7 @@ from fairlead.apps.align.show import format_plan
 from fairlead.errors import ConfigError
 from fairlead.results.report.ending import format_brief_summary
 from fairlead.run.arguments import KEYS, AgentFunction, Location, convert_paths, is_path_list, read_settings
-from fairlead.run.tokenizer import load_saved_tokenizer
+from fairlead.run.inputs.tokenizer import load_saved_tokenizer
 from fairlead.utils import messages
 from fairlead.utils.files import move, tree_sha256
 

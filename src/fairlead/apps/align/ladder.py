@@ -16,7 +16,7 @@ from fairlead.apps.align.request import Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind
 from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_REWARD_WORKS, KEEP_IF_BETTER
-from fairlead.run.defaults import MAX_EPOCHS, MIN_STEPS, SHORT_RUN_STEPS, choose_batch_size
+from fairlead.run.settings.defaults import MAX_EPOCHS, MIN_STEPS, SHORT_RUN_STEPS, choose_batch_size
 from fairlead.types import Labelled
 
 IMITATION = Stage(

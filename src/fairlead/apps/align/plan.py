@@ -17,8 +17,8 @@ from fairlead.config.resolve import load_recipe
 from fairlead.data.formats import RecordType
 from fairlead.data.sources import get_revision, has_revisions, pin_revision
 from fairlead.errors import ConfigError, DataError
-from fairlead.run.data import READ_TYPES, PythonInputs, load_splits
-from fairlead.run.preflight import require_local_models
+from fairlead.run.inputs.data import READ_TYPES, PythonInputs, load_splits
+from fairlead.run.inputs.preflight import require_local_models
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, ShowProgress, no_progress
 
 METHODS_BY_KIND = {

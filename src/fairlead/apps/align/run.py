@@ -18,7 +18,7 @@ from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.report.ending import format_brief_summary
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_pipeline
-from fairlead.run.resolve import find_free_name
+from fairlead.run.settings.resolve import find_free_name
 from fairlead.utils import messages
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from fairlead.apps.pipeline.run import preview_objectives
 from fairlead.apps.pipeline.spec import KEEP_IF_BETTER, read_pipeline
-from fairlead.run.command import format_value
+from fairlead.run.inputs.command import format_value
 from fairlead.utils import system
 
 

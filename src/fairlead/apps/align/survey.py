@@ -33,8 +33,8 @@ from fairlead.images.locations import use_image_settings
 from fairlead.results.diagnostics.heldout import MIN_PER_LABEL
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.rewards.signatures import read_column
-from fairlead.run.data import PythonInputs, load_splits, prepare_data
-from fairlead.run.defaults import choose_heldout_size
+from fairlead.run.inputs.data import PythonInputs, load_splits, prepare_data
+from fairlead.run.settings.defaults import choose_heldout_size
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, ShowProgress
 
 MIN_FILE_PROMPTS = next(size for size in range(1000) if choose_heldout_size(size) >= MIN_PROMPTS)

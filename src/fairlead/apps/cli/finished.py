@@ -18,7 +18,7 @@ def check(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -> 
     messages.show_details(verbose)
     RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
     import_trainer()
-    from fairlead.run.full_check import check
+    from fairlead.run.afterwards.full_check import check
 
     verdict = check(run)
     if get_rank() == 0:
@@ -37,7 +37,7 @@ def salvage(run: RunFolder, as_json: AsJson = False, verbose: Verbose = False) -
     messages.show_details(verbose)
     RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
     import_trainer()
-    from fairlead.run.salvage import salvage
+    from fairlead.run.afterwards.salvage import salvage
 
     best = salvage(run)
     if get_rank() == 0:

@@ -78,13 +78,13 @@ def train(
 
     If an unfinished run has the same name and settings, it is resumed.
     """
-    from fairlead.run.preflight import require_local_inputs, require_packages
-    from fairlead.run.resolve import locate_run, resolve
+    from fairlead.run.inputs.preflight import require_local_inputs, require_packages
+    from fairlead.run.settings.resolve import locate_run, resolve
 
     messages.show_details(verbose)
     resolved = resolve(recipe, settings or [])
     if dry_run:
-        from fairlead.run.automatic import preview_settings
+        from fairlead.run.inputs.automatic import preview_settings
 
         print_resolved(preview_settings(resolved), as_json)
         return
@@ -118,7 +118,7 @@ def resume(
         return
     RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
     import_trainer()
-    from fairlead.run.fork import resume
+    from fairlead.run.afterwards.fork import resume
 
     _print_run(resume(run, settings or []), as_json)
 
@@ -137,7 +137,7 @@ def fork(
     messages.show_details(verbose)
     RunDirectory.open(run)  # This reports a wrong path before the slow import of torch.
     import_trainer()
-    from fairlead.run.fork import fork
+    from fairlead.run.afterwards.fork import fork
 
     _print_run(fork(run, settings or []), as_json)
 

@@ -13,8 +13,8 @@ from torch import Tensor
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.apps.conformance.tasks import Task
-from fairlead.run.build import PythonInputs, assemble
-from fairlead.run.resolve import resolve
+from fairlead.run.loading.build import PythonInputs, assemble
+from fairlead.run.settings.resolve import resolve
 from fairlead.training.gradient import backward
 from fairlead.types import Pass
 

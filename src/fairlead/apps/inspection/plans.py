@@ -15,12 +15,12 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.stats.show import Inspection
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards import model_paths
-from fairlead.run.inherit import fetch_config
+from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.fit import with_trials
 from fairlead.run.memory.meta import find_bundled_config
 from fairlead.run.memory.plan import Plan, plan_run
-from fairlead.run.resolve import resolve
-from fairlead.run.roles import build_models
+from fairlead.run.settings.inherit import fetch_config
+from fairlead.run.settings.resolve import resolve
 
 
 def inspect_recipe(

@@ -22,7 +22,7 @@ from fairlead.data.stats.show import Inspection, Prepared
 from fairlead.images.locations import use_image_settings
 from fairlead.images.problems import collect_problems
 from fairlead.results.tracking.progress import ProgressLines
-from fairlead.run.data import PythonInputs, load_data, prepare_data
+from fairlead.run.inputs.data import PythonInputs, load_data, prepare_data
 
 if TYPE_CHECKING:
     from fairlead.data.rendering.render import Renderer

@@ -10,10 +10,10 @@ from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer
-from fairlead.run.build import build_renderer
-from fairlead.run.data_length import list_length_limits, read_context_length
-from fairlead.run.rendering import choose_template
-from fairlead.run.tokenizer import iter_tokenizer_texts
+from fairlead.run.inputs.data_length import list_length_limits, read_context_length
+from fairlead.run.inputs.rendering import choose_template
+from fairlead.run.inputs.tokenizer import iter_tokenizer_texts
+from fairlead.run.loading.build import build_renderer
 
 
 def load_renderer(recipe: Recipe, records: Sequence[Any], *, derives_length: bool = False) -> Renderer:

@@ -16,7 +16,7 @@ from fairlead.apps.migration.trl import import_trl
 from fairlead.apps.migration.trlx import import_trlx
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError
-from fairlead.run.resolve import resolve
+from fairlead.run.settings.resolve import resolve
 
 
 @dataclass(frozen=True, slots=True)

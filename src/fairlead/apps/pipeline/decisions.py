@@ -44,7 +44,7 @@ def settle_stage(stage: PipelineStage) -> Decision:
         return decision
 
     from fairlead.results.diagnostics.outcome import read_verdict
-    from fairlead.run.feedback import measure_run
+    from fairlead.run.afterwards.feedback import measure_run
 
     start = Path(RunDirectory(stage.folder).read_recipe()["model"]["path"] or "")
     decision = decide(read_verdict(stage.folder), measure_run(stage.folder), has_fallback=start.parent == stage.home)

@@ -21,7 +21,7 @@ from fairlead.data.sources import get_revision, is_labels, pin_revision
 from fairlead.errors import RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import matches_former_hash, upgrade_plan
-from fairlead.run.identity import (
+from fairlead.run.settings.identity import (
     Change,
     describe_changes,
     drop_free_settings,
@@ -31,7 +31,7 @@ from fairlead.run.identity import (
     overlaps,
     select_chosen,
 )
-from fairlead.run.input_hashes import (
+from fairlead.run.settings.input_hashes import (
     Entry,
     hash_input,
     iter_texts,
@@ -39,7 +39,7 @@ from fairlead.run.input_hashes import (
     list_edited_functions,
     may_name_input,
 )
-from fairlead.run.resolve import RecipeChangedError, follow_adapter, match_stored_recipe
+from fairlead.run.settings.resolve import RecipeChangedError, follow_adapter, match_stored_recipe
 from fairlead.utils.files import combine_hashes, file_sha256
 
 Marker = Mapping[str, Any]
@@ -178,8 +178,8 @@ def can_resume(task: Task, *, has_same_inputs: bool) -> bool:
 
 def explain_refusal(task: Task) -> str | None:
     """Return why the unfinished run in a stage's folder cannot continue, if it cannot."""
-    from fairlead.run.build import PythonInputs
-    from fairlead.run.manifest import fingerprint_inputs
+    from fairlead.run.loading.build import PythonInputs
+    from fairlead.run.loading.manifest import fingerprint_inputs
 
     assert task.resolved is not None
     run = RunDirectory(task.stage.folder)
@@ -199,8 +199,8 @@ def explain_refusal(task: Task) -> str | None:
 
 def compare_with_run(task: Task) -> str | None:
     """Return how a training stage differs from what the run in its folder has recorded, wherever that was made."""
-    from fairlead.run.build import PythonInputs
-    from fairlead.run.manifest import fingerprint_inputs
+    from fairlead.run.loading.build import PythonInputs
+    from fairlead.run.loading.manifest import fingerprint_inputs
 
     assert task.resolved is not None
     run = RunDirectory(task.stage.folder)

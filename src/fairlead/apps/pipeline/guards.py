@@ -13,8 +13,8 @@ from fairlead.apps.pipeline.task import Task
 from fairlead.errors import RunError
 from fairlead.models.loading.location import locate_base
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.input_hashes import find_model_folder, iter_texts, may_name_input
-from fairlead.run.resolve import find_free_name
+from fairlead.run.settings.input_hashes import find_model_folder, iter_texts, may_name_input
+from fairlead.run.settings.resolve import find_free_name
 
 RESULT_FILES = ("model", "evaluation", "metrics.jsonl", "samples.jsonl", "heldout.jsonl", "alarms.jsonl")
 """A `result` stage replaces these in the pipeline's own folder."""

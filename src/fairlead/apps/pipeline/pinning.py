@@ -22,7 +22,7 @@ from fairlead.data.sources import find_workbook, list_data_files
 from fairlead.errors import FairleadError, RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.moved import replace_input_paths
-from fairlead.run.input_hashes import hash_input, iter_texts
+from fairlead.run.settings.input_hashes import hash_input, iter_texts
 from fairlead.utils import messages
 
 FOLDER = ".inputs"

@@ -16,7 +16,7 @@ from fairlead import errors
 from fairlead.apps.pipeline.spec import PipelineStage
 from fairlead.data.rendering.tokenize import count_cores
 from fairlead.errors import FairleadError, Interrupted, Terminated
-from fairlead.run.signals import STOP_RETURN_CODES, collect_stop_signals
+from fairlead.run.loop.signals import STOP_RETURN_CODES, collect_stop_signals
 from fairlead.utils import system
 
 POLL_SECONDS = 0.2

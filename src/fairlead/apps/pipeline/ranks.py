@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 from fairlead.apps.pipeline.processes import POLL_SECONDS, WorkerPool
 from fairlead.apps.pipeline.spec import PipelineStage
 from fairlead.errors import ConfigError, Interrupted, RanksError, Terminated
-from fairlead.run.signals import collect_stop_signals
+from fairlead.run.loop.signals import collect_stop_signals
 
 ADDRESS = "127.0.0.1"
 GRACE_SECONDS = 30.0

@@ -77,7 +77,7 @@ def _find_origin(chain: Sequence[Path]) -> str | None:
 
 def _judge_chain(runs: Sequence[Path], scratch: Path) -> tuple[Verdict, damage.CheckRecord | None]:
     """Return the verdict on the last run against the first one's start, and the responses if they were sampled anew."""
-    from fairlead.run.chain import judge_against
+    from fairlead.run.afterwards.chain import judge_against
 
     if len(runs) == 1:
         return _combine_verdicts(runs), None
@@ -166,7 +166,7 @@ def _copy_run(source: RunDirectory, home: RunDirectory, origin: str | None) -> N
 def _link_model(source: RunDirectory, home: RunDirectory, verdict: Verdict) -> None:
     """The weights are hard links where the file system has them, so they take no further space."""
     from fairlead.models.saving.card import write_card
-    from fairlead.run.save import link_or_copy
+    from fairlead.run.ending.save import link_or_copy
 
     temporary = home.path / ".writing-model"
     shutil.rmtree(temporary, ignore_errors=True)

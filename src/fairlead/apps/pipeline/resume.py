@@ -10,7 +10,7 @@ from typing import Any
 from fairlead.apps.pipeline.run import run_pipeline
 from fairlead.apps.pipeline.spec import read_pipeline
 from fairlead.errors import ConfigError
-from fairlead.run.fork import enter_project
+from fairlead.run.afterwards.fork import enter_project
 
 
 def resume_pipeline(path: Path, settings: Sequence[str] = ()) -> dict[str, Any]:

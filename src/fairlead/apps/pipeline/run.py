@@ -45,8 +45,8 @@ from fairlead.apps.pipeline.task import Task, prefix_errors, resolve_task
 from fairlead.errors import Interrupted, RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import MARKER_VERSION
+from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.interventions.objective import preview_job, preview_objective
-from fairlead.run.preflight import require_packages
 from fairlead.utils import messages, system
 from fairlead.utils.files import move
 

@@ -17,7 +17,7 @@ from fairlead.data.prepare.download import is_url
 from fairlead.data.sources import get_format_suffix, require
 from fairlead.errors import ConfigError
 from fairlead.results.tracking.upgrade import is_stored_pipeline, upgrade_pipeline
-from fairlead.run.input_hashes import INPUTS
+from fairlead.run.settings.input_hashes import INPUTS
 
 COMMANDS = (
     *("prepare", "train", "merge", "cross_validate", "baselines", "evaluate", "result", "report"),

@@ -19,7 +19,7 @@ from fairlead.errors import ConfigError
 from fairlead.results.tracking import RunDirectory
 
 if TYPE_CHECKING:
-    from fairlead.run.data import LaterStage
+    from fairlead.run.inputs.data import LaterStage
 
 Resolved = tuple[dict[str, Any], Callable[[], Any]] | tuple[dict[str, Any], Callable[[], Any], ResolvedRecipe]
 """The resolved settings of a stage, the function that runs it, and its recipe if it has one."""
@@ -186,7 +186,7 @@ def _pop_required(settings: dict[str, Any], key: str) -> Any:
 def _resolve(recipe: Any, settings: Mapping[str, Any]) -> ResolvedRecipe:
     """Resolve a stage's recipe, and check that it specifies data and a model."""
     from fairlead.algorithms import get_settings_class
-    from fairlead.run.resolve import add_adapter_if_quantised, list_example_task, upgrade_source
+    from fairlead.run.settings.resolve import add_adapter_if_quantised, list_example_task, upgrade_source
 
     recipe = upgrade_source(recipe)
     # The model is not inspected here, because an earlier stage may not have produced it yet.
@@ -217,7 +217,7 @@ def _bind(function: Callable[..., Any], settings: dict[str, Any], **fixed: Any) 
 
 def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
     """Start or resume training, unless the run had already finished when the pipeline was killed."""
-    from fairlead.run.data import PythonInputs
+    from fairlead.run.inputs.data import PythonInputs
     from fairlead.run.train import run_stage
 
     run = RunDirectory(stage.folder)
@@ -228,7 +228,7 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
 
 def _list_later_stages(present: PipelineStage) -> list[LaterStage]:
     """Only in a plan of `align` is it known what the later stages will read."""
-    from fairlead.run.data import LaterStage
+    from fairlead.run.inputs.data import LaterStage
 
     pipeline = read_pipeline(present.home / "pipeline.yaml", folder=present.home)
     if not pipeline.is_alignment:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.errors import FairleadError, Interrupted, RunError, Terminated
-from fairlead.run.signals import STOP_FILE
+from fairlead.run.loop.signals import STOP_FILE
 from fairlead.utils import system
 from fairlead.utils.files import read_lock_owner
 

@@ -13,7 +13,7 @@ from fairlead.apps.studio.processes import Commands
 from fairlead.data.sources import read_source
 from fairlead.data.sources.labels import FILE, PREFIX, WRITTEN
 from fairlead.errors import ConfigError
-from fairlead.run.command import format_value
+from fairlead.run.inputs.command import format_value
 from fairlead.utils import system
 
 TRAINABLE_ALGORITHMS = ("dpo", "reward", "simpo", "sft")

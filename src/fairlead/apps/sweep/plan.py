@@ -18,10 +18,10 @@ from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, 
 from fairlead.errors import ConfigError, RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_plan, upgrade_recipe
-from fairlead.run.identity import find_changes, list_free_values
-from fairlead.run.input_hashes import Entry, identify_named_inputs, list_changed_inputs, list_edited_functions
-from fairlead.run.preflight import require_packages
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.preflight import require_packages
+from fairlead.run.settings.identity import find_changes, list_free_values
+from fairlead.run.settings.input_hashes import Entry, identify_named_inputs, list_changed_inputs, list_edited_functions
+from fairlead.run.settings.resolve import resolve
 from fairlead.utils import messages
 
 FORMAT_VERSION = 1

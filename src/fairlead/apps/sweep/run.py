@@ -16,7 +16,7 @@ from fairlead.errors import Interrupted, Terminated, TrainingError
 from fairlead.results.diagnostics.numbers import duration
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.signals import STOP_RETURN_CODES, collect_stop_signals
+from fairlead.run.loop.signals import STOP_RETURN_CODES, collect_stop_signals
 from fairlead.utils import messages
 from fairlead.utils.extras import require_extra
 

@@ -40,11 +40,11 @@ from fairlead.rollout.rows import build_prompt_rows, build_sample_rows, build_sc
 from fairlead.rollout.select import mask_top_k
 from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
-from fairlead.run.build import build_renderer
-from fairlead.run.data_length import extend_length_limit, fit_all_prompts
-from fairlead.run.images import refuse_unsupported
-from fairlead.run.preflight import require_packages
-from fairlead.run.resolve import resolve
+from fairlead.run.inputs.data_length import extend_length_limit, fit_all_prompts
+from fairlead.run.inputs.images import refuse_unsupported
+from fairlead.run.inputs.preflight import require_packages
+from fairlead.run.loading.build import build_renderer
+from fairlead.run.settings.resolve import resolve
 from fairlead.types import Prompt, Rollout
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device

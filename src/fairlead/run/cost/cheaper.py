@@ -8,7 +8,7 @@ from dataclasses import replace
 from fairlead.config.automatic import is_pending, replace_chosen
 from fairlead.results.diagnostics.callers import Caller
 from fairlead.run.cost.forecast import Forecast, Workload
-from fairlead.run.defaults import choose_heldout_size
+from fairlead.run.settings.defaults import choose_heldout_size
 
 LONG_SECONDS = 3600.0
 """A run that takes this long is offered cheaper choices, which are shorter than this if they can be."""

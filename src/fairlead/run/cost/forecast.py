@@ -16,12 +16,12 @@ from fairlead.data.rendering.render import Tree
 from fairlead.errors import describe_error
 from fairlead.rollout.engines.native import release_sampling_memory
 from fairlead.rollout.rewards.settings import has_learned_reward
-from fairlead.run.automatic import count_rows
 from fairlead.run.cost import speed as probes
 from fairlead.run.cost.work import DataSize, Duration, Machine, estimate_duration
-from fairlead.run.data import LaterStage
-from fairlead.run.defaults import choose_settings
+from fairlead.run.inputs.automatic import count_rows
+from fairlead.run.inputs.data import LaterStage
 from fairlead.run.interventions.catalog import Job
+from fairlead.run.settings.defaults import choose_settings
 from fairlead.types import Preference, Prompt, Text
 from fairlead.utils import messages
 from fairlead.utils.devices import keep_random_state

@@ -14,7 +14,7 @@ from fairlead.rollout.rewards.settings import RuleSource, is_reward_model
 from fairlead.run.cost.cheaper import LONG_SECONDS, list_cheaper_choices
 from fairlead.run.cost.forecast import SHORT_SECONDS, Forecast, forecast_run
 from fairlead.run.cost.work import Duration
-from fairlead.run.data import LaterStage
+from fairlead.run.inputs.data import LaterStage
 from fairlead.training.checkpoint import list_kept_steps
 from fairlead.utils import messages
 

@@ -14,11 +14,11 @@ from fairlead.algorithms.shared.preferred import NUM_SCORED
 from fairlead.results.diagnostics.damage import FIRST_LOOK
 from fairlead.results.diagnostics.questions import MAX_ANSWER_TOKENS
 from fairlead.run.cost.speed import Speed
-from fairlead.run.defaults import count_round_steps, count_steps
 from fairlead.run.interventions.budget import MIN_MEASUREMENTS, PROBE_SHARE
 from fairlead.run.interventions.catalog import Job, choose_interventions
 from fairlead.run.monitoring.check_prompts import BUDGET_SHARE
 from fairlead.run.monitoring.probe import MIN_PROBE_SIZE, OFFLINE_PROBE_LENGTH, PROBE_SIZE, PROBE_TOKENS
+from fairlead.run.settings.defaults import count_round_steps, count_steps
 from fairlead.types import Text
 
 ADAPTER_PASSES = 2.5

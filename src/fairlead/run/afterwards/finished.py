@@ -1,0 +1,200 @@
+"""Loads a finished run with its starting weights and its trained ones, so that they can be compared again."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Literal
+
+from fairlead.algorithms import find
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.offline import reference
+from fairlead.errors import RunError
+from fairlead.models.precision import use_matmul_precision
+from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.selection import Candidate
+from fairlead.results.tracking import ProgressLines, RunDirectory
+from fairlead.results.tracking.moved import update_moved_paths
+from fairlead.rollout.rewards.settings import RewardLike
+from fairlead.run.afterwards.fork import enter_project, get_location
+from fairlead.run.arguments import read_arguments
+from fairlead.run.ending.judging import VerdictWriter
+from fairlead.run.ending.selector import SavedWeights, compare_weights, get_overoptimisation
+from fairlead.run.inputs.command import describe_follow_up
+from fairlead.run.inputs.data import PythonInputs
+from fairlead.run.inputs.in_memory import fingerprint_rows
+from fairlead.run.loading.build import assemble
+from fairlead.run.loading.handover import release
+from fairlead.run.loading.manifest import fingerprint_inputs, get_revisions, require_objects, require_same_inputs
+from fairlead.run.loop.evaluation import Evaluate, build_evaluation
+from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.evidence import RunEvidence
+from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
+from fairlead.run.monitoring.response_check import ResponseCheck
+from fairlead.run.train import choose_precision
+from fairlead.training.checkpoint import RunState
+from fairlead.training.checkpointer import Checkpointer
+from fairlead.training.distributed import start
+from fairlead.training.optim import Optimizer
+from fairlead.utils import messages
+from fairlead.utils.devices import pick_device
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from fairlead.config import Recipe
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedRun:
+    """A run whose model has the weights of its last step. All ranks must use it together."""
+
+    stage: RunContext
+    candidates: Candidates
+    evaluate: Evaluate
+    summary: Mapping[str, Any]
+
+    @property
+    def verdict(self) -> Verdict:
+        """The verdict that the run had when it was opened."""
+        return Verdict.from_summary(self.summary)
+
+    @property
+    def saved(self) -> Candidate:
+        """The weights in `model/`."""
+        selection = self.verdict.selection
+        return Candidate(selection.step, selection.scale) if selection else Candidate(self.summary["steps"])
+
+    def compare(
+        self, alternatives: Sequence[Candidate], check: ResponseCheck | None
+    ) -> tuple[Candidate, VerdictWriter]:
+        """Judge the saved weights, and return them or the alternative that is selected instead."""
+        stage = self.stage
+        directory = RunDirectory(stage.folder)
+        monitor = OveroptimisationMonitor(directory, stage, messages.record)
+        monitor.update()
+        evidence = RunEvidence(stage, self.candidates, self.evaluate, check)
+
+        saved = SavedWeights(self.saved, is_requested=self.saved.step != self.summary["steps"])
+        overoptimisation = get_overoptimisation(monitor)
+        decision = compare_weights(stage, saved, alternatives, evidence, overoptimisation, is_checked=bool(check))
+        return decision.selection.candidate, VerdictWriter(directory, evidence, decision)
+
+    def replace_verdict(self, verdict: Verdict) -> None:
+        verdict.actions = self.verdict.actions
+        if self.stage.ranks.is_main_process:
+            RunDirectory(self.stage.folder).write_json("summary.json", {**self.summary, "verdict": verdict.as_dict()})
+
+
+@contextmanager
+def open_finished(
+    verb: Literal["check", "salvage"],
+    directory: RunDirectory,
+    sources: Mapping[str, Any],
+    reward: RewardLike | None,
+    reward_tokenizer: PreTrainedTokenizerBase | None,
+    episodes: Mapping[str, Any],
+) -> Iterator[FinishedRun]:
+    """Load and lock a run for the command ``verb``. The other arguments are the Python objects that it was given."""
+    update_moved_paths(directory)
+    stored = directory.read_recipe()
+    object_names = [name for name, value in {**sources, "reward": reward}.items() if value is not None]
+    object_names += [name for name, value in episodes.items() if value]
+
+    with enter_project(directory.path, get_location(stored, directory)) as folder:
+        directory = RunDirectory(folder)
+        try:
+            require_objects(directory, object_names)
+        except RunError as error:
+            raise RunError(error.message, hint=f"in Python, call {describe_follow_up(verb, directory)}") from error
+
+        resolved, inputs = read_arguments(stored, {}, sources, reward, reward_tokenizer, (), episodes)
+        with _load(directory, resolved.recipe, inputs) as run:
+            yield run
+
+
+def _read_final_summary(directory: RunDirectory) -> dict[str, Any]:
+    summary: dict[str, Any] = directory.read_json("summary.json") if directory.summary.is_file() else {}
+    if summary.get("status") != "finished":
+        raise RunError(
+            f"{directory.path} has not finished", hint=f"continue it with `fairlead resume {directory.path}`"
+        )
+    return summary
+
+
+@contextmanager
+def _load(directory: RunDirectory, recipe: Recipe, inputs: PythonInputs) -> Iterator[FinishedRun]:
+    algorithm = find(recipe.algorithm)
+    manifest = directory.read_manifest()
+    with (
+        start(pick_device(recipe.model.device), recipe.train.timeout_seconds) as ranks,
+        directory.lock() if ranks.is_main_process else nullcontext(),
+        messages.recording_to(directory.log) if ranks.is_main_process else nullcontext(),
+    ):
+        # Directly after `train`, the main process may write the summary until the ranks have connected again.
+        summary = _read_final_summary(directory)
+        hashes = fingerprint_inputs(recipe, inputs, manifest.get("inputs", {}))
+        require_same_inputs(directory, hashes)
+        inputs = replace(inputs, revisions=get_revisions(hashes))
+        progress = ProgressLines(quiet=not (ranks.is_main_process and recipe.tracking.console))
+        stage = assemble(recipe, algorithm, inputs, directory.path, ranks=ranks, progress=progress)[0]
+        stage = replace(stage, probes_reward=False)
+        try:
+            require_same_inputs(directory, fingerprint_rows(stage, inputs))
+            if not stage.trains_responses or not stage.is_evaluated:
+                raise RunError(
+                    f"the checkpoints of {directory.path} cannot be compared",
+                    hint="that needs a run which trains responses to prompts, and has held-out data",
+                )
+            with use_matmul_precision(choose_precision(stage, manifest)), stage.toolbox or nullcontext():
+                evaluate = build_evaluation(algorithm, stage, inputs)
+                with _open_candidates(stage, summary) as candidates:
+                    run = FinishedRun(stage, candidates, evaluate, summary)
+                    _require_saved_weights(run)
+                    yield run
+        finally:
+            release(stage.models)
+            if ranks.is_main_process:
+                shutil.rmtree(directory.path / reference.FOLDER_NAME, ignore_errors=True)
+                shutil.rmtree(directory.snapshots, ignore_errors=True)
+
+
+def _require_saved_weights(run: FinishedRun) -> None:
+    """The weights in `model/` are loaded from their checkpoint, which need not be the last one."""
+    step = run.saved.step
+    if step > 0 and not run.candidates.has_checkpoint(step):
+        folder = run.stage.folder
+        raise RunError(
+            f"the model of {folder} is that of step {step}, which no longer has an intact checkpoint",
+            hint=f"measure the model with `fairlead evaluate {folder}` instead",
+        )
+
+
+@contextmanager
+def _open_candidates(stage: RunContext, summary: Mapping[str, Any]) -> Iterator[Candidates]:
+    """Take ``stage`` from its starting weights to the end of the run."""
+    directory = RunDirectory(stage.folder)
+    last_step = summary["steps"]
+
+    # The checkpointer only locates the weights. Nothing is trained, so it never has to save.
+    optimizer = Optimizer(stage.recipe.optim, stage.models.trainable, last_step)
+    state = RunState(stage.models.state(), optimizer, {}, stage.ranks)
+    checkpointer = Checkpointer(directory.checkpoints, state, every="never", keep=1)
+    if not checkpointer.is_intact(last_step):
+        raise RunError(f"{directory.path} no longer has an intact checkpoint of its last step, {last_step}")
+
+    candidates = Candidates(stage, checkpointer, last_step)
+    try:
+        candidates.save_start()
+        stage.position.set_length(last_step, stage.position.outline)
+        stage.position.clock.step = last_step
+        stage.position.clock.tokens = summary["tokens"]
+        if limit := summary.get("raised_limit"):
+            stage.raise_response_limit(limit)
+        checkpointer.mark_saved(last_step)
+        candidates.load(Candidate(last_step))
+        yield candidates
+    finally:
+        candidates.close()

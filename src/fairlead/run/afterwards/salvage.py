@@ -1,0 +1,78 @@
+"""Searches the kept checkpoints and weaker updates of a finished run for a model that is better than its start."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from fairlead.results.diagnostics.outcome import SavedModel, Verdict
+from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.tracking import RunDirectory
+from fairlead.rollout.rewards.settings import RewardLike
+from fairlead.run.afterwards.finished import FinishedRun, open_finished
+from fairlead.run.arguments import AgentFunction, EnvironmentFactory
+from fairlead.run.ending.save import save_as_run
+from fairlead.run.ending.selector import list_earlier, list_weaker
+from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
+from fairlead.training.checkpoint import list_kept_steps
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+
+def salvage(
+    run: str | Path,
+    *,
+    model: torch.nn.Module | None = None,
+    tokenizer: PreTrainedTokenizerBase | None = None,
+    data: Iterable[Any] | None = None,
+    eval_data: Iterable[Any] | None = None,
+    reward: RewardLike | None = None,
+    reward_tokenizer: PreTrainedTokenizerBase | None = None,
+    tools: Sequence[Callable[..., Any] | str] = (),
+    environment_factory: EnvironmentFactory | Mapping[str, EnvironmentFactory] | None = None,
+    agent: AgentFunction | None = None,
+) -> Path | None:
+    """Search a finished run for weights that are undamaged and better than its start, and save them as `best/`.
+
+        best = fairlead.salvage("runs/dpo")
+
+    It tries the kept checkpoints, and then 75, 50 and 25 % of the whole update. The run's `model/` stays as it is, and
+    its verdict says what was found. Returns the folder of the new model, or None if there is no better one.
+
+    The other arguments are the Python objects that `train` was given, if any. `model` must have its starting weights.
+
+    Raises:
+        FairleadError: if the run has not finished, has nothing to compare, or its inputs have changed.
+    """
+    directory = RunDirectory.open(read_run(Path(run)).trained_in)
+    sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
+    episodes = {"tools": tools, "environment_factory": environment_factory, "agent": agent}
+    with open_finished("salvage", directory, sources, reward, reward_tokenizer, episodes) as finished:
+        verdict, is_found = _select_and_save(finished)
+        finished.replace_verdict(verdict)
+        finished.candidates.remove()
+    return directory.best if is_found else None
+
+
+def _select_and_save(run: FinishedRun) -> tuple[Verdict, bool]:
+    """Return the new verdict on the run's own model, and whether a better one was saved."""
+    stage = run.stage
+    directory = RunDirectory(stage.folder)
+    check = ResponseCheck(stage, run.candidates.use) if can_check_responses(stage) else None
+
+    checkpoint_steps = stage.ranks.broadcast(lambda: list_kept_steps(directory.checkpoints))
+    alternatives = [*list_earlier(run.saved, run.candidates, checkpoint_steps), *list_weaker(run.saved)]
+    selected, verdicts = run.compare(alternatives, check)
+    if selected == run.saved:
+        return verdicts.judge_saved(best=None).verdict, False
+
+    best = verdicts.judge(selected, directory.best)
+    text = f"The saved model is that of {selected.describe()}."
+    best.verdict.selection = SavedModel(selected.step, selected.scale, text)
+    with run.candidates.use(selected):
+        save_as_run(directory, directory.best, stage, best)
+    return verdicts.judge_saved(best).verdict, True

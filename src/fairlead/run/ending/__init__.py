@@ -1,0 +1,1 @@
+"""Saves the model of a run, checks it and writes its verdict."""

@@ -1,0 +1,128 @@
+"""Ends a run: saves its trained model, checks it, and writes the verdict on it."""
+
+from __future__ import annotations
+
+from fairlead.algorithms.shared.context import RunContext
+from fairlead.algorithms.shared.preferred import save_preferred
+from fairlead.errors import Interrupted, describe_error
+from fairlead.results.diagnostics.actions import list_announced_actions
+from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.runs import Row
+from fairlead.results.diagnostics.selection import Candidate, Selection
+from fairlead.results.tracking import RunDirectory
+from fairlead.run.ending.judging import VerdictWriter
+from fairlead.run.ending.save import save_judgement, write_model
+from fairlead.run.ending.selector import Decision, ModelSelector, SavedWeights, compare_weights
+from fairlead.run.inputs.command import describe_follow_up
+from fairlead.run.loop.evaluation import Evaluate
+from fairlead.run.loop.signals import stop_signals
+from fairlead.run.monitoring.candidates import Candidates
+from fairlead.run.monitoring.evidence import RunEvidence
+from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
+from fairlead.training.checkpointer import Checkpointer
+from fairlead.utils import messages
+
+
+class Ending:
+    """Saves and judges the model of a run, in an order that never loses it. All ranks must use it together."""
+
+    def __init__(
+        self,
+        stage: RunContext,
+        checkpointer: Checkpointer,
+        candidates: Candidates,
+        selector: ModelSelector,
+        evaluate: Evaluate,
+    ) -> None:
+        """Call this before a checkpoint is loaded, because it stores the starting weights."""
+        self._stage = stage
+        self._checkpointer = checkpointer
+        self._candidates = candidates
+        self._selector = selector
+        self._evaluate = evaluate
+        self._directory = RunDirectory(stage.folder)
+
+        self._check: ResponseCheck | None = None
+        self._warnings: list[str] = []
+        if can_check_responses(stage):
+            try:
+                candidates.save_start()
+                self._check = ResponseCheck(stage, candidates.use)
+            except Exception as error:
+                self._warn_of_skipped_check(describe_error(error))
+
+    def save_model(self) -> Row:
+        """Save `model/`, and return the verdict on it in its stored form."""
+        stage = self._stage
+
+        # The check can take long and can fail, so the trained model is saved before it.
+        saved = self._selector.choose_weights(self._candidates)
+        with stop_signals(self._checkpointer, messages.log):
+            self._save_weights(saved.candidate)
+
+        evidence = RunEvidence(stage, self._candidates, self._evaluate, self._check)
+        decision = self._check_weights(saved, evidence)
+        if decision is None:
+            decision = Decision(saved, Selection(saved.candidate, "", {}), self._selector.overoptimisation)
+        judge = self._check.judge if self._check else None
+        if judge is not None and judge.failure:
+            self._warnings.append(f"train.judge failed, so some or all content was not checked: {judge.failure}")
+
+        with stop_signals(self._checkpointer, messages.log):
+            model = VerdictWriter(self._directory, evidence, decision).judge_saved(best=None)
+            model.verdict.warnings += self._warnings
+            model.verdict.actions = list_announced_actions(stage.folder)
+            self._add_commands(model.verdict)
+
+            if saved.candidate != Candidate(stage.step()):  # A Python caller receives the model in memory.
+                self._candidates.load(saved.candidate)
+            if stage.ranks.is_main_process:
+                save_judgement(self._directory, model)
+        return stage.ranks.broadcast(model.verdict.as_dict)
+
+    def _add_commands(self, verdict: Verdict) -> None:
+        if not verdict.is_usable and self._stage.trains_responses:
+            verdict.salvage = describe_follow_up("salvage", self._directory)
+
+        coverage = verdict.responses and verdict.responses.coverage
+        is_incomplete = self._check is not None and not (coverage and coverage.is_full)
+        if is_incomplete and verdict.is_usable:
+            verdict.full_check = describe_follow_up("check", self._directory)
+
+    def _save_weights(self, candidate: Candidate) -> None:
+        stage = self._stage
+        with self._candidates.use(candidate):
+            write_model(self._directory, stage)
+        if stage.ranks.is_main_process and "policy" not in stage.models.roles:
+            save_preferred(self._directory, stage.records)  # For the runs that use this reward model.
+
+    def _check_weights(self, saved: SavedWeights, evidence: RunEvidence) -> Decision | None:
+        """Return None if there is nothing to check. After Ctrl-C or an error, the run also finishes without a check."""
+        stage = self._stage
+        if not stage.trains_responses:
+            return None
+
+        ranks = stage.ranks
+        is_checked = self._check is not None
+        try:
+            if is_checked and "SIGINT" in ranks.gather(self._checkpointer.stop_reason):
+                self._warn_of_skipped_check("the check was interrupted")
+                return None
+            return compare_weights(stage, saved, (), evidence, self._selector.overoptimisation, is_checked=is_checked)
+        except (KeyboardInterrupt, Interrupted):
+            if ranks.size > 1:  # The other ranks may have been stopped at any other collective.
+                hint = "run the same command to repeat the check"
+                raise Interrupted(f"interrupted; the unchecked model is in {self._directory.model}", hint) from None
+            self._warn_of_skipped_check("the check was interrupted")
+        except Exception as error:  # Sampling and scoring raise one rank's error on all of them.
+            self._warn_of_skipped_check(describe_error(error))
+
+        # The check may have been stopped while it swapped weights.
+        self._checkpointer.save_once(stage.step())
+        self._candidates.load(Candidate(stage.step()))
+        return None
+
+    def _warn_of_skipped_check(self, reason: str) -> None:
+        self._warnings.append("the responses were not checked for damage, so read some before you use the model.")
+        if self._stage.ranks.is_main_process:
+            messages.warn(f"warning: the responses are not checked for damage: {reason}")

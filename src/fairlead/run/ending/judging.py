@@ -1,0 +1,99 @@
+"""Writes the verdicts on a run's model, and on the one that `fairlead salvage` has found."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from fairlead.results.diagnostics.heldout import take_half
+from fairlead.results.diagnostics.learning import read_learning
+from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
+from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.diagnostics.selection import START, Candidate
+from fairlead.results.diagnostics.verdict import judge_model, mark_overoptimised
+from fairlead.results.tracking import RunDirectory
+from fairlead.run.ending.save import JudgedModel
+from fairlead.run.ending.selector import Decision
+from fairlead.run.monitoring.evidence import RunEvidence
+from fairlead.utils import system
+
+
+class VerdictWriter:
+    """Explains a decision from the evidence that has been gathered for it. It measures and saves nothing."""
+
+    def __init__(self, directory: RunDirectory, evidence: RunEvidence, decision: Decision) -> None:
+        self._directory = directory
+        self._evidence = evidence
+        self._decision = decision
+        self._run = read_run(directory.path)
+        self._learning = read_learning(directory)
+
+    def judge(self, candidate: Candidate, path: Path) -> JudgedModel:
+        """Compare a candidate with the starting model. ``path`` is the run as whose model it will be saved."""
+        evidence = self._evidence
+        selection = self._decision.selection
+        saved = self._decision.saved
+
+        # Weights that were chosen for their held-out score look better on those examples than they are.
+        before = evidence.rows.get(START)
+        after = evidence.rows.get(candidate)
+        if selection.reason == "past its peak" and candidate == selection.candidate:
+            before = take_half(before, half=1)  # The selection has read half 0 of the prompts.
+            after = take_half(after, half=1)
+        num_tried = 1
+        if saved.is_requested and candidate.step == saved.candidate.step:
+            num_tried = max(1, len(evidence.rows) - 1)
+
+        check = selection.checks.get(candidate)
+        verdict = judge_model(self._run, before, after, check, num_tried=num_tried, learning=self._learning)
+        if verdict.result is Result.IMPROVED and path != self._directory.path:
+            verdict.next = f"fairlead chat {system.quote(str(path))}"
+        if candidate.scale < 1:
+            verdict.scale = candidate.scale
+        return JudgedModel(candidate, verdict, check, evidence.metrics.get(candidate), evidence.rows.get(candidate))
+
+    def judge_saved(self, best: JudgedModel | None) -> JudgedModel:
+        """Judge the weights in `model/`, and say what to use instead. ``best`` is another model that is in `best/`."""
+        decision = self._decision
+        candidate = decision.saved.candidate
+        model = self.judge(candidate, self._directory.path)
+        verdict = model.verdict
+        text = f"The saved model is that of {candidate.describe()}."
+        verdict.selection = SavedModel(candidate.step, candidate.scale, text)
+        if best is not None:
+            verdict.kept = KeptModel(best.candidate.step, best.candidate.scale, best.verdict.result)
+
+        if self._explain_overoptimisation(model, best):
+            return model
+        if best is not None:
+            verdict.add_cause(
+                f"The model of {best.candidate.describe()} is in {self._directory.best}; use that path instead. "
+                f"Compared with the starting model, its verdict is: {best.verdict.title}."
+            )
+            verdict.next = best.verdict.next
+        elif decision.selection.reason and decision.has_searched:
+            verdict.add_cause("No undamaged model that is better than the start was kept; use the starting model.")
+        elif decision.overruled is not None:
+            verdict.warnings.append(decision.overruled.evidence)
+        return model
+
+    def _explain_overoptimisation(self, saved: JudgedModel, best: JudgedModel | None) -> bool:
+        """Say in the verdict where the model from before an over-optimisation is. Return whether that applies."""
+        logs = self._decision.overoptimisation
+        verdict = saved.verdict
+        if logs is None:
+            return False
+
+        if logs.best_step == saved.candidate.step:
+            is_trained = logs.best_step > 0
+            mark_overoptimised(self._run, verdict, logs, "model", verdict.result if is_trained else None)
+        elif best is None:
+            mark_overoptimised(
+                self._run, verdict, logs, folder=None, result=None, was_tried=self._decision.has_searched
+            )
+        elif best.candidate.scale == 1:
+            logs = replace(logs, best_step=best.candidate.step)
+            mark_overoptimised(self._run, verdict, logs, "best", best.verdict.result)
+        else:
+            return False  # A scaled update is not the model of an earlier step.
+        return True
