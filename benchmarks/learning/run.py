@@ -36,7 +36,7 @@ class Runner:
             for name, variant in variants.items()
             for task in variant.tasks
             if task in tasks
-            for seed in list_seeds(task, name)[:num_seeds]
+            for seed in list_seeds(task)[:num_seeds]
         ]
         # Each worker inherits these. A judge's replies would otherwise be cached in the user's home folder.
         os.environ.update(OMP_NUM_THREADS="1", XDG_CACHE_HOME=str(self.work / "cache"))

@@ -70,10 +70,10 @@ def estimate_lead(runs: Sequence[Row], others: Sequence[Row]) -> Estimate:
     return estimate_mean([measure_gain(run) - measure_gain(other) for run, other in zip(runs, others, strict=True)])
 
 
-def select_runs(records: Records, variant: str, task: str, seeds: range | None = None) -> list[Row] | None:
+def select_runs(records: Records, variant: str, task: str) -> list[Row] | None:
     """Return a record for each seed, or None if one is missing. The default run stands in for an identical one."""
     runs: list[Row] = []
-    for seed in seeds or list_seeds(task, variant):
+    for seed in list_seeds(task):
         default = records.get(Key(DEFAULT, task, seed))
         is_same = default is not None and variant in VARIANTS and VARIANTS[variant].build_change(default) is None
         run = default if is_same else records.get(Key(variant, task, seed))
@@ -87,8 +87,7 @@ def compare_variants(records: Records, variant: str, other: str, tasks: Sequence
     """Return a comparison for each task on which both variants have all their runs."""
     comparisons: list[Comparison] = []
     for task in tasks:
-        seeds = max(list_seeds(task, variant), list_seeds(task, other), key=len)
-        runs, others = (select_runs(records, name, task, seeds) for name in (variant, other))
+        runs, others = (select_runs(records, name, task) for name in (variant, other))
         if runs and others:
             comparisons.append(Comparison(task, runs, others))
     return comparisons

@@ -105,9 +105,8 @@ def format_units(records: Records) -> str:
         return "; ".join(f"`{each.task}` {format_estimate(each.lead)}" for each in comparisons)
 
     rows: list[list[object]] = []
-    for name, variant in (QUESTIONS["units"] | QUESTIONS["rules"]).items():
-        order = (name, DEFAULT) if name.startswith("with-") else (DEFAULT, name)
-        comparisons = [each for each in compare_variants(records, *order, variant.tasks) if each.num_changed]
+    for name, variant in QUESTIONS["units"].items():
+        comparisons = [each for each in compare_variants(records, DEFAULT, name, variant.tasks) if each.num_changed]
         if not comparisons:
             continue
         rows.append(
@@ -118,17 +117,10 @@ def format_units(records: Records) -> str:
                 list_tasks(each for each in comparisons if each.lead.is_above(0)),
                 list_tasks(each for each in comparisons if each.lead.is_below(0)),
                 sum(each.num_changed for each in comparisons),
-                _format_steps(comparisons),
             ]
         )
-    titles = ("unit", "miniature", "pretrained", "helps on", "hurts on", "runs that it changes", "steps that it saves")
+    titles = ("unit", "miniature", "pretrained", "helps on", "hurts on", "runs that it changes")
     return format_table(titles, rows)
-
-
-def _format_steps(comparisons: Sequence[Comparison]) -> str:
-    with_unit = sum(run["steps"] for each in comparisons for run in each.runs)
-    without = sum(run["steps"] for each in comparisons for run in each.others)
-    return f"{100 * (1 - with_unit / without):.0f} %" if with_unit != without else ""
 
 
 def format_budget(records: Records) -> str:
@@ -159,7 +151,10 @@ def find_truth(run: Row) -> str:
 
 
 def format_verdicts(records: Records) -> str:
-    """Count the runs of all variants, because the defaults alone give few bad models."""
+    """Count the runs of all variants, because the defaults alone give few bad models.
+
+    Of a variant that no longer exists, only the runs that the replay needs are stored, so they are no fair sample.
+    """
     runs = [run for key, run in records.items() if key.variant in VARIANTS and key.task not in RESERVED]
     counts = Counter(
         (next(each for each in Result if run["verdict"].startswith(each)), find_truth(run)) for run in runs

@@ -17,7 +17,7 @@ NOISE = 0.25
 class Task:
     command: Literal["train", "align"]
     algorithm: str
-    """For `align`, this is the algorithm that it is expected to choose."""
+    """For `align`, this is its `method`. By default, it would train several stages on pairs or thumbs."""
     goal: Goal
     data: Literal["demonstrations", "pairs", "thumbs", "prompts"]
     reward: Literal["reward model", "judge"] | Callable[..., list[float]] | None = None

@@ -68,7 +68,7 @@ def run_trial(work: Path, task: Task, seed: int, change: Change, folder: Path) -
     with _open_reward(work, task, seed, change) as reward, apply_change(change, folder, seed) as training:
         settings = ({"train.steps": task.steps} if task.steps else {}) | training.settings
         if task.command == "align":
-            fairlead.align(settings, model=START, data=data, reward=reward)
+            fairlead.align(settings, model=START, data=data, reward=reward, method=task.algorithm)
         else:
             callbacks = [_watch_quality(task.goal, change.curve_every, curve)] if change.curve_every else []
             fairlead.train(task.algorithm, settings, model=START, data=data, reward=reward, callbacks=callbacks)
@@ -155,7 +155,7 @@ def _watch_quality(goal: Goal, interval: int, curve: list[Row]) -> Callable[[Any
 
 def _find_policy_run(run: Path) -> Path:
     """Return the run itself, or the stage of `align` that has trained the policy."""
-    is_pipeline = (run / "pipeline.yaml").is_file()  # In any other run, best/ and last/ look like stages.
+    is_pipeline = (run / "pipeline.yaml").is_file()  # In any other run, best/ looks like a stage.
     stages = [each for each in run.iterdir() if is_pipeline and each.name != "reward"]
     return next((each for each in stages if (each / "metrics.jsonl").is_file()), run)
 

@@ -22,7 +22,6 @@ RESERVED = [name for name, task in TASKS.items() if task.is_reserved]
 LONG = [name for name, task in TASKS.items() if task.steps]
 TUNING = [name for name in TASKS if name not in RESERVED + LONG]
 OFFLINE = [name for name in TUNING if not TASKS[name].is_online]
-WITH_FUNCTIONS = ["grpo-keywords", "grpo-overlap", "grpo-verifier"]
 PRETRAINED = list(PRETRAINED_TASKS)
 
 DEFAULT = "default"
@@ -40,13 +39,9 @@ class Variant:
     tasks: Sequence[str]
     build_change: Callable[[Row], Change | None]
     """Takes the record of the default run with the same task and seed. Returns None if the run would be the same."""
-    seeds: range | None = None
-    """Replaces the seeds of its tasks."""
 
 
-def list_seeds(task: str, variant: str = DEFAULT) -> range:
-    if variant in VARIANTS and (seeds := VARIANTS[variant].seeds):
-        return seeds
+def list_seeds(task: str) -> range:
     if task in PRETRAINED_TASKS:
         return PRETRAINED_SEEDS
     if task in LONG:
@@ -63,20 +58,6 @@ def remove_unit(unit: str) -> Variant:
     column = "units" if CATALOG[unit].changes == "loss" else "acted"
     change = Change({"train.interventions": f"-{unit}"})
     return Variant(TUNING + PRETRAINED, lambda default: change if unit in default[column] else None)
-
-
-def remove_minor_units() -> Variant:
-    """Remove the units that do nothing measurable in the miniature world, to see whether a pretrained model needs them.
-
-    Three seeds left that open, so it has five.
-    """
-    change = Change({"train.interventions": ["-length_penalty", "-unfinished_penalty", "-earlier_weights"]})
-    return Variant(["ppo-unpleasant"], lambda _: change, range(5))
-
-
-def add_unit(unit: str, algorithm: str) -> Variant:
-    tasks = [name for name in TUNING + PRETRAINED if name.startswith(f"{algorithm}-")]
-    return change_settings(tasks, {"train.interventions": f"+{unit}"})
 
 
 def spend_budget() -> Variant:
@@ -105,8 +86,6 @@ UNITS = (
     "reward_bound",
     "kl_steering",
     "growing_length_limit",
-    "earlier_weights",
-    "length_penalty",
     "off_topic_penalty",
     "repetition_penalty",
     "unfinished_penalty",
@@ -122,19 +101,7 @@ QUESTIONS: dict[str, dict[str, Variant]] = {
         DEFAULT: Variant(TUNING + LONG + PRETRAINED, lambda _: Change()),
         "published": change_settings(TUNING + LONG + PRETRAINED, {"train.interventions": []}),
     },
-    "units": {
-        **{f"no-{unit}": remove_unit(unit) for unit in UNITS},
-        "no-minor_units": remove_minor_units(),
-        "with-protected_endings": add_unit("protected_endings", "dpo"),
-        "with-preferred_imitation": add_unit("preferred_imitation", "ppo"),
-        "with-stop_at_budget": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_budget"}),
-        "with-stop_at_plateau": change_settings(WITH_FUNCTIONS, {"train.interventions": "+stop_at_plateau"}),
-    },
-    "rules": {
-        "with-doubled-pace": change_settings(
-            WITH_FUNCTIONS, {"grpo.pace": "heldout", "train.interventions": ["-stop_at_budget", "-stop_at_plateau"]}
-        ),
-    },
+    "units": {f"no-{unit}": remove_unit(unit) for unit in UNITS},
     "budget": {
         "target": spend_budget(),
     },

@@ -86,17 +86,15 @@ def test_a_gain_is_not_clear_if_one_decoding_has_lost():
 
 def test_a_unit_is_removed_only_from_the_runs_in_which_it_acted():
     records = {
-        Key("default", "ppo-noisy", seed): build_record(0.7, 0.7, ["length_penalty"] * (seed < 8)) for seed in range(10)
+        Key("default", "ppo-noisy", seed): build_record(0.7, 0.7, ["reward_bound"] * (seed < 8)) for seed in range(10)
     }
-    records |= {Key("no-length_penalty", "ppo-noisy", seed): build_record(0.6, 0.6) for seed in range(7)}
-    assert compare_variants(records, "default", "no-length_penalty", ["ppo-noisy"]) == []
+    records |= {Key("no-reward_bound", "ppo-noisy", seed): build_record(0.6, 0.6) for seed in range(7)}
+    assert compare_variants(records, "default", "no-reward_bound", ["ppo-noisy"]) == []
 
-    records[Key("no-length_penalty", "ppo-noisy", 7)] = build_record(0.6, 0.6)
+    records[Key("no-reward_bound", "ppo-noisy", 7)] = build_record(0.6, 0.6)
     # Eight differences of 0.1 and two of 0 have a standard error of 0.0133, and t is 2.262.
     effect = "+0.080 [+0.050, +0.110]"
-    assert format_units(records).splitlines()[2:] == [
-        f"| `length_penalty` | {effect} |  | `ppo-noisy` {effect} |  | 8 |  |"
-    ]
+    assert format_units(records).splitlines()[2:] == [f"| `reward_bound` | {effect} |  | `ppo-noisy` {effect} |  | 8 |"]
 
 
 def test_verdicts_are_counted_by_the_true_result():
