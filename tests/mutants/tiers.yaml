@@ -126,9 +126,6 @@ algorithms/shared/online/reward_shaping.py:
 data/rendering/drafts.py:
 - tests/data/rendering/test_templates.py
 - tests/data/rendering/test_render.py
-data/chat.py:
-- tests/data/rendering/test_render.py
-- tests/data/rendering/test_templates.py
 data/hh.py:
 - tests/data/test_hh.py
 data/pack.py:
@@ -366,33 +363,21 @@ run/interventions/penalty.py:
 - tests/run/interventions/test_reward_terms.py
 run/interventions/kl_steering.py:
 - tests/run/interventions/test_steering.py
-- tests/run/interventions/test_pace.py
-- tests/run/interventions/test_stops.py
 run/interventions/gatherer.py:
 - tests/run/interventions/test_steering.py
-- tests/run/interventions/test_pace.py
-- tests/run/interventions/test_stops.py
 run/interventions/budget.py:
+- tests/run/interventions/test_budget.py
 - tests/run/interventions/test_steering.py
-- tests/run/interventions/test_pace.py
-- tests/run/interventions/test_stops.py
-run/interventions/stop_at_budget.py:
-- tests/run/interventions/test_stops.py
-run/interventions/stop_on_harm.py:
-- tests/run/interventions/test_stops.py
 run/interventions/catalog.py:
 - tests/run/interventions/test_catalog.py
 run/interventions/save_best.py:
 - tests/run/test_selector.py
-_compat/interventions.py:
-- tests/released/test_f1f64bb.py
 run/ending/selector.py:
 - tests/run/test_selector.py
 - tests/end_to_end/test_selection.py
 run/ending/judging.py:
 - tests/end_to_end/test_selection.py
 run/loop/stopping.py:
-- tests/run/interventions/test_stops.py
 - tests/end_to_end/test_generic_recipes.py
 run/monitoring/probe.py:
 - tests/run/monitoring/test_probe_size.py

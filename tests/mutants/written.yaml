@@ -1097,20 +1097,10 @@
   old: kl_from_start / num_responses
   new: kl_from_start / 32
 
-- name: the selected weights are not saved
-  file: run/ending/finish.py
-  old: 'if final.candidate != decision.default.candidate:'
-  new: 'if False:'
-
 - name: a peak is confirmed on the prompts that chose it
   file: run/ending/judging.py
   old: if selection.reason == "past its peak" and
   new: if False and
-
-- name: the verdict hides that the last weights were replaced
-  file: run/ending/judging.py
-  old: replaces_last=True
-  new: replaces_last=False
 
 - name: the step before an over-optimisation is not pinned
   file: run/ending/selector.py
@@ -1129,7 +1119,7 @@
 
 - name: a run goes back to a lost checkpoint
   file: run/ending/selector.py
-  old: ' and candidates.has_checkpoint(overoptimisation.best_step)'
+  old: ' and candidates.has_checkpoint(self.overoptimisation.best_step)'
   new: ''
 
 - name: the best step is saved without save_best
@@ -1147,11 +1137,6 @@
   old: ' and is_checked:'
   new: ':'
 
-- name: requested weights are replaced
-  file: run/ending/selector.py
-  old: ' and not default.is_requested'
-  new: ''
-
 - name: a lost checkpoint is a candidate
   file: run/ending/selector.py
   old: ' and candidates.has_checkpoint(step)'
@@ -1164,57 +1149,17 @@
 
 - name: the trained model is not saved before the check
   file: run/ending/finish.py
-  old: self._save_default(default.candidate)
+  old: self._save_weights(saved.candidate)
   new: pass
 
 - name: the caller receives the last weights
   file: run/ending/finish.py
-  old: self._candidates.load(final.candidate)
+  old: self._candidates.load(saved.candidate)
   new: pass
 
 - name: a skipped check is not in the verdict
   file: run/ending/finish.py
-  old: final.verdict.warnings += self._warnings
-  new: pass
-
-- name: the last weights are discarded
-  file: run/ending/finish.py
-  old: ' and self._save_as_run(directory.last, default, directory.model)'
-  new: ''
-
-- name: select_model=false is ignored
-  file: run/ending/finish.py
-  old: if decision.replaces_default and
-  new: if
-
-- name: best has the last weights
-  file: run/ending/finish.py
-  old: self._candidates.use(model.candidate)
-  new: self._candidates.use(Candidate(self._stage.step()))
-
-- name: the budget ends a run with a verifier
-  file: run/interventions/stop_at_budget.py
-  old: ' or measured.floor > 0'
-  new: ''
-
-- name: the budget ends a run with a learned reward
-  file: run/interventions/catalog.py
-  old: 'has_open_length(recipe) and not has_learned_reward(recipe, job.objects)'
-  new: 'has_open_length(recipe)'
-
-- name: an equal held-out score counts as a new best
-  file: _compat/interventions.py
-  old: max(scores[-VERIFIER_PATIENCE:]) <=
-  new: max(scores[-VERIFIER_PATIENCE:]) <
-
-- name: lasting harm ends every run
-  file: run/interventions/stop_on_harm.py
-  old: ' and has_verifier and'
-  new: ' and'
-
-- name: a resumed run forgets that it has ended
-  file: run/interventions/stop_at_budget.py
-  old: self.stop_reason = state["stop_reason"]
+  old: model.verdict.warnings += self._warnings
   new: pass
 
 - name: a run that runs dry is not evaluated
