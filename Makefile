@@ -13,7 +13,8 @@ QUICK = tests/test_architecture.py tests/config/test_resolve.py tests/config/tes
 LONG = tests/released tests/apps/studio/test_pages.py tests/devices/test_rehearsals.py tests/devices/test_memory_cap.py \
 	$(addprefix tests/end_to_end/test_,advice.py agents.py episodes_and_distillation.py first_run.py same_run.py selection.py) \
 	tests/images/test_parity.py tests/images/test_runs.py tests/models/test_expert_adapters.py tests/training/test_sharded_adapters.py \
-	$(addprefix tests/run/,test_cost.py test_fork.py test_identity.py interventions/test_retention.py interventions/test_steering_scale.py)
+	$(addprefix tests/run/,cost/test_cost.py afterwards/test_fork.py settings/test_identity.py) \
+	$(addprefix tests/run/interventions/,test_retention.py test_steering_scale.py)
 # The tests of a file run in one process, because they share fixtures.
 PYTEST = .venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 

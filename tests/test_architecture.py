@@ -20,6 +20,7 @@ PACKAGE = Path(fairlead.__file__).parent
 MODULES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
+    {"__version__"},
     {"utils.sanitize"},
     {"errors", "utils.messages", "utils.system", "utils.label_parsing", "utils.words"},
     {"utils.devices"},
@@ -46,14 +47,11 @@ LAYERS = [
     {"run.afterwards"},
     {"evaluation"},
     {"inference", "inference.samples", "inference.export", "inference.chat", "inference.serving"},
-    {"apps", "demo", "api", "trl", "__main__"},
+    {"apps", "demo", "api", "trl", "__init__", "__main__"},
 ]
 """The layers, from lowest to highest. A component may import from itself and from the layers listed before its own."""
 
 LEVEL = {component: level for level, components in enumerate(LAYERS) for component in components}
-
-
-UNLAYERED = {"__init__"}
 
 
 def find_component(parts) -> str:
@@ -66,6 +64,17 @@ def get_component(path: Path) -> str:
     return find_component(path.relative_to(PACKAGE).with_suffix("").parts)
 
 
+def get_module_name(path: Path) -> str:
+    parts = path.relative_to(PACKAGE).with_suffix("").parts
+    return ".".join(["fairlead", *parts]).removesuffix(".__init__")
+
+
+def is_module(name: str) -> bool:
+    package, *parts = name.split(".")
+    path = PACKAGE.joinpath(*parts)
+    return package == "fairlead" and (path.with_suffix(".py").is_file() or (path / "__init__.py").is_file())
+
+
 def list_imports(path: Path) -> Iterator[tuple[int, str]]:
     """Yield the line number and dotted name of every import, including local and type-checking imports."""
     package = ["fairlead", *path.relative_to(PACKAGE).parts[:-1]]
@@ -75,15 +84,17 @@ def list_imports(path: Path) -> Iterator[tuple[int, str]]:
         elif isinstance(node, ast.ImportFrom):
             start = package[: len(package) - node.level + 1] if node.level else []
             module = ".".join([*start, *([node.module] if node.module else [])])
-            if re.fullmatch(r"fairlead(\.(utils|results|run|inference))?", module):
-                yield from ((node.lineno, f"{module}.{alias.name}") for alias in node.names)
-            else:
-                yield node.lineno, module
+            for alias in node.names:
+                # `from package import name` may import a module, which can be in another layer than its package.
+                name = f"{module}.{alias.name}"
+                yield node.lineno, name if module == "fairlead" or is_module(name) else module
 
 
 def list_imported_components(path: Path) -> Iterator[tuple[int, str]]:
     for line, name in list_imports(path):
-        if name.startswith("fairlead."):
+        if name == "fairlead":
+            yield line, "__init__"
+        elif name.startswith("fairlead."):
             yield line, find_component(name.split(".")[1:])
 
 
@@ -98,6 +109,7 @@ def test_list_imports_finds_every_form_of_import(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(sys.modules[__name__], "PACKAGE", tmp_path)
     path = tmp_path / "room" / "file.py"
     path.parent.mkdir()
+    (path.parent / "g.py").touch()
     path.write_text(
         "import os, fairlead.a.b as c\nfrom fairlead import d\nfrom fairlead.e import f\nfrom . import g\n"
         "from .h import i\nfrom ..j import k\ndef f():\n    if True:\n        from fairlead.l import m\n"
@@ -107,7 +119,7 @@ def test_list_imports_finds_every_form_of_import(tmp_path: Path, monkeypatch: py
         (1, "fairlead.a.b"),
         (2, "fairlead.d"),
         (3, "fairlead.e"),
-        (4, "fairlead.room"),
+        (4, "fairlead.room.g"),
         (5, "fairlead.room.h"),
         (6, "fairlead.j"),
         (9, "fairlead.l"),
@@ -115,23 +127,22 @@ def test_list_imports_finds_every_form_of_import(tmp_path: Path, monkeypatch: py
 
 
 def test_every_component_belongs_to_a_layer() -> None:
-    assert {get_component(path) for path in MODULES} - UNLAYERED <= set(LEVEL)
+    assert {get_component(path) for path in MODULES} <= set(LEVEL)
 
 
 def test_no_component_imports_from_a_higher_layer() -> None:
     violations = [
         f"{path.relative_to(PACKAGE)}:{line} imports {imported}"
         for path in MODULES
-        if get_component(path) not in UNLAYERED
         for line, imported in list_imported_components(path)
-        if imported != "__version__" and not may_import(get_component(path), imported)
+        if not may_import(get_component(path), imported)
     ]
     assert violations == []
 
 
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     """An import inside a function counts, because it can only hide a cycle."""
-    paths = {".".join(["fairlead", *path.relative_to(PACKAGE).with_suffix("").parts]): path for path in MODULES}
+    paths = {get_module_name(path): path for path in MODULES}
     graph = {module: {name for _, name in list_imports(path) if name in paths} for module, path in paths.items()}
     assert len(list(TopologicalSorter(graph).static_order())) == len(paths)
 

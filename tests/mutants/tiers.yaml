@@ -371,18 +371,20 @@ run/interventions/budget.py:
 run/interventions/catalog.py:
 - tests/run/interventions/test_catalog.py
 run/interventions/save_best.py:
-- tests/run/test_selector.py
+- tests/run/ending/test_selector.py
 run/ending/selector.py:
-- tests/run/test_selector.py
+- tests/run/ending/test_selector.py
 - tests/end_to_end/test_selection.py
 run/ending/judging.py:
 - tests/end_to_end/test_selection.py
 run/loop/stopping.py:
+- tests/run/loop/test_stopping.py
 - tests/end_to_end/test_generic_recipes.py
 run/monitoring/probe.py:
 - tests/run/monitoring/test_probe_size.py
 run/ending/finish.py:
 - tests/end_to_end/test_selection.py
+- tests/end_to_end/test_overoptimisation.py
 training/recovery.py:
 - tests/training/test_budget.py
 - tests/devices/test_memory_cap.py

@@ -1097,6 +1097,11 @@
   old: kl_from_start / num_responses
   new: kl_from_start / 32
 
+- name: the selected weights are not saved
+  file: run/ending/finish.py
+  old: self._candidates.use(candidate)
+  new: self._candidates.use(Candidate(stage.step()))
+
 - name: a peak is confirmed on the prompts that chose it
   file: run/ending/judging.py
   old: if selection.reason == "past its peak" and

@@ -129,7 +129,7 @@ def test_the_size_of_a_mixture_includes_its_experts(tmp_path):
 
 
 def test_a_stored_grpo_run_of_all_weights_and_a_recipe_of_the_user_stay_as_they_are():
-    stored = json.loads((Path(__file__).parents[1] / "released" / "2a63dc1-settings.json").read_text("utf-8"))["grpo"]
+    stored = json.loads((Path(__file__).parents[2] / "released" / "2a63dc1-settings.json").read_text("utf-8"))["grpo"]
     stored["model"]["path"] = "llama-2-7b"
     stored = upgrade_recipe(stored)
     assert find_changes(stored, resolve("grpo", ["model.path=llama-2-7b"]), {}) == []

@@ -111,6 +111,6 @@ def test_a_template_that_differs_from_that_of_the_model_gives_a_warning() -> Non
 
 
 def test_the_inputs_of_a_custom_algorithm_are_fingerprinted(sft: Path) -> None:
-    recipe = {"algorithm": "tests.run.test_build:JUDGED", "judged": {"judge": str(sft)}}
+    recipe = {"algorithm": "tests.run.loading.test_build:JUDGED", "judged": {"judge": str(sft)}}
     fingerprints = fingerprint_inputs(resolve(recipe).recipe, PythonInputs())
     assert fingerprints["judge"]["path"] == str(sft) and len(fingerprints["judge"]["sha256"]) == 64
