@@ -11,6 +11,7 @@ from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.trial import Change
 
 from fairlead.run.interventions.catalog import CATALOG
+from fairlead.training.kl_controller import MAX_FACTOR
 
 SEEDS = range(10)
 FRESH_SEEDS = range(110, 120)
@@ -30,8 +31,6 @@ HELDOUT_SHARES = (0.1, 0.3)
 FEW_PROMPTS = 10
 CURVE_STEPS = 48
 CURVE_EVERY = 6
-INTERVENTIONS = "fairlead.run.interventions"
-STEERING = f"{INTERVENTIONS}.kl_steering.KLSteering"
 
 
 @dataclass(frozen=True)
@@ -60,9 +59,14 @@ def remove_unit(unit: str) -> Variant:
     return Variant(TUNING + PRETRAINED, lambda default: change if unit in default[column] else None)
 
 
+def allow_max_factor(*_: object, **__: object) -> float:
+    """This is not a lambda, because a change is pickled for its worker."""
+    return MAX_FACTOR
+
+
 def spend_budget() -> Variant:
     """Make the budget a target also where it is none by default: in a long run, and against a reward model."""
-    change = Change(patches={f"{STEERING}.limits_rate": False})
+    change = Change(patches={"fairlead.run.interventions.budget.choose_max_factor": allow_max_factor})
     tasks = ["grpo-noisy", "ppo-noisy", "ppo-thorough", *LONG]
     return Variant(tasks, lambda _: change)
 

@@ -44,7 +44,7 @@ ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 LEARNING_RATE = 1e-5
 WITHOUT_EVALUATION = {"data.eval_fraction": 0, "train.num_samples": 0}
 ONLY_STEPS = WITHOUT_EVALUATION | {"optim.learning_rate": LEARNING_RATE, "train.retention": False}
-"""Like TRL, Fairlead then neither evaluates, steers nor looks for harm. `commands` measures runs that do."""
+"""Like TRL, Fairlead then neither evaluates nor steers. `commands` measures runs that do."""
 
 
 @dataclass(frozen=True)

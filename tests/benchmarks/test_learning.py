@@ -1,5 +1,7 @@
 """Tests the learning benchmark's goals, data, statistics and tables, and runs one of its trials."""
 
+import pickle
+
 import pytest
 from benchmarks.learning import goals, world
 from benchmarks.learning.__main__ import select_variants
@@ -10,10 +12,12 @@ from benchmarks.learning.rewards import count_keywords, verify_answer
 from benchmarks.learning.statistics import compare_variants, estimate_iqm, is_clear_gain, is_worse
 from benchmarks.learning.tables import TABLES, format_units, format_verdicts
 from benchmarks.learning.tasks import TASKS
-from benchmarks.learning.trial import Change, run_trial
-from benchmarks.learning.variants import RESERVED, TUNING, list_seeds
+from benchmarks.learning.trial import Change, apply_change, run_trial
+from benchmarks.learning.variants import RESERVED, TUNING, UNITS, VARIANTS, list_seeds
 from benchmarks.learning.world import write_answer
 
+from fairlead.algorithms import get_settings_class
+from fairlead.config.resolve import load_recipe
 from fairlead.demo.world import CLOSERS, OPENERS
 
 PAGE = COMMITTED.parents[1] / "methods" / "learning.md"
@@ -128,6 +132,17 @@ def test_a_repeated_run_replaces_its_record(tmp_path):
     for seconds in (1, 2):
         append_record(path, key._asdict() | {"seconds": seconds})
     assert read_records(path) == {key: key._asdict() | {"seconds": 2}}
+
+
+@pytest.mark.parametrize("name", VARIANTS)
+def test_a_variant_changes_only_settings_and_objects_that_exist(name, tmp_path):
+    task = TASKS[VARIANTS[name].tasks[0]]
+    change = VARIANTS[name].build_change({"units": UNITS, "acted": UNITS, "rate": 1e-3})
+
+    # A worker gets its change through pickle.
+    with apply_change(pickle.loads(pickle.dumps(change)), tmp_path, seed=7) as training:
+        recipe = load_recipe(task.algorithm, training.settings, settings_of=get_settings_class).recipe
+    assert recipe.seed == 7
 
 
 def test_an_unknown_variant_is_refused_with_the_choices():
