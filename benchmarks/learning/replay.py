@@ -20,10 +20,10 @@ from benchmarks.learning.tasks import TASKS
 
 from fairlead.config.schema import MAX_CHECK_PROMPTS
 from fairlead.results.diagnostics.damage import CHECKED_DEFECTS, FIRST_LOOK, Intent
+from fairlead.results.diagnostics.decision import Grounds, decide_result
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.selection import Candidate, Purpose, check_candidate
-from fairlead.results.diagnostics.verdict import combine_results
 
 ARCHIVE = COMMITTED.with_name("learning-texts.jsonl.xz")
 
@@ -91,10 +91,9 @@ def replay_verdict(task: str, texts: Row, ignored: Collection[str] = (), first_l
     evidence = _RecordedCheck(texts["check"], intent, first_look)
     check = check_candidate(evidence, Candidate(texts["check"]["step"]), "verdict")
     assert check is not None
-    result = combine_results(objective, check.assessment)
 
     is_doubted = any(doubt["is_decisive"] for doubt in texts["doubts"])
-    return Result.UNCONFIRMED if is_doubted and result in (Result.IMPROVED, Result.SPECIALISED) else result
+    return decide_result(Grounds.weigh(objective, check.assessment, is_doubted=is_doubted))
 
 
 def format_replay(records: Records, archive: Mapping[Key, Row]) -> str:

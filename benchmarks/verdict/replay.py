@@ -15,11 +15,11 @@ from benchmarks.verdict.tasks import TASKS
 
 from fairlead.config.schema import MAX_CHECK_PROMPTS
 from fairlead.results.diagnostics.damage import FIRST_LOOK, Intent
+from fairlead.results.diagnostics.decision import Grounds, decide_result
 from fairlead.results.diagnostics.defects import DESCRIPTIONS
 from fairlead.results.diagnostics.heldout import judge_rows
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
-from fairlead.results.diagnostics.verdict import combine_results
 
 CORPUS = Path(__file__).parent / "corpus"
 
@@ -51,9 +51,8 @@ class RecordedEvidence:
 def replay_checkpoint(evidence: RecordedEvidence, candidate: Candidate) -> Row:
     check = check_candidate(evidence, candidate, "verdict")
     assert check is not None
-    result = combine_results(judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)), check.assessment)
-    if result == Result.IMPROVED and evidence.run["is_doubted"]:
-        result = Result.UNCONFIRMED
+    objective = judge_rows(evidence.evaluate(START), evidence.evaluate(candidate))
+    result = decide_result(Grounds.weigh(objective, check.assessment, is_doubted=evidence.run["is_doubted"]))
     label = evidence.label(candidate)
     reported = check.assessment.select("damage", "loss", "taught", "suspected")
     return {

@@ -56,7 +56,7 @@ def is_kind(completions, **_):
     ids=["train", "align"],
 )
 def test_the_settings_and_the_next_command_of_a_verdict_can_be_pasted(command, first, second):
-    command = [*command, "model.path=chat", "data.path=my rows.jsonl", *QUICK]
+    command = [*command, "model.path=chat", "data.path=my rows.jsonl", "optim.kl_budget=8", *QUICK]
     run_command(*command)
     verdict = read_verdict(first)
 
@@ -71,7 +71,7 @@ def test_the_settings_and_the_next_command_of_a_verdict_can_be_pasted(command, f
 
 def test_a_pipeline_gets_the_setting_of_its_stage():
     stage = {"train": "dpo", "model.path": "chat", "data.path": "my rows.jsonl", "train.check_prompts": 0}
-    pipeline = {"stages": {"tune": stage | {"train.steps": 2}}}
+    pipeline = {"stages": {"tune": stage | {"train.steps": 2, "optim.kl_budget": 8}}}
     fairlead.run_pipeline(pipeline)
 
     settings = re.search(r"set (.*)\.$", read_verdict("runs/pipeline/tune").limit)[1]

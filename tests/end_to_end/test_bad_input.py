@@ -115,7 +115,7 @@ MISTAKES: dict[str, tuple[dict[str, bytes], str, list[str], int, list[str]]] = {
         "sft",
         ["data.path=d.jsonl"],
         3,
-        ["d.jsonl:2: byte 0xe9 at offset", "is not UTF-8", "hint: convert the file", "WINDOWS-1252"],
+        ["d.jsonl:2: byte 0xe9", "hint: save the whole file as UTF-8"],
     ),
     "a prepared folder without the file": (
         {"folder/pretrain.jsonl": b'{"text": "a"}'},

@@ -98,7 +98,8 @@ def test_a_column_of_results_is_not_taken_for_chosen_responses(thorough, tmp_pat
 
 def test_the_terminal_the_verdict_the_report_the_studio_and_the_card_state_the_objective(tmp_path, capsys):
     pairs = [row | {"chosen": HELP, "rejected": REFUSAL} for row in PROMPTS]
-    run = train(tmp_path, "dpo", MOSTLY_HELPS, {"train.steps": 4, "train.check_prompts": 0}, data=pairs)
+    settings = {"train.steps": 4, "train.check_prompts": 0, "optim.kl_budget": 8}
+    run = train(tmp_path, "dpo", MOSTLY_HELPS, settings, data=pairs)
 
     (listed,) = list_runs(run.path.parent)
     texts = [

@@ -43,6 +43,20 @@ def test_the_printed_command_finds_the_last_undamaged_checkpoint_and_leaves_the_
     assert f"recommended model: {run.path / 'best' / 'model'}" in format_run_summary(run.path)
 
 
+def test_a_search_keeps_the_damage_that_a_later_check_has_found_and_is_not_repeated(tmp_path):
+    run = train_to_decline(tmp_path, {"train.check_prompts": 0})
+    report = fairlead.build_report([run.path], run.path)
+    assert run.verdict["result"] == "improved" and fairlead.check(run)["result"] == "damaged"
+    assert "damaged" in report.read_text()
+
+    best = fairlead.salvage(run)
+    assert read_verdict(run.path).result == "damaged" and respond(best) == HELP
+
+    best_hash = tree_sha256(best)
+    assert fairlead.salvage(run) == best and tree_sha256(best) == best_hash
+    assert fairlead.check(best)["result"] == "improved" and read_verdict(best).responses.coverage.is_full
+
+
 def test_a_run_on_python_objects_is_salvaged_with_the_same_objects_and_may_get_a_weaker_update(tmp_path):
     run = train_to_decline(tmp_path, {"train.steps": 1, "optim.learning_rate": 0.08}, data=DECLINING_PAIRS)
     assert run.summary["verdict"]["salvage"] == f'fairlead.salvage("{run.path}", data=DATA)'

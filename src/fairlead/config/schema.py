@@ -345,6 +345,10 @@ class TrainSection(Section):
     """The maximum number of prompts on which the trained model's responses are checked for damage. 0 disables the
     check, so that the verdict depends on the objective alone.
     """
+    metric: str | dict[str, Any] | list[Any] | None = None
+    """Your own test of a response, which decides the verdict and is never trained on. It is `module:function`, a rule
+    or any other form of a reward. The function may also take `(prompt, response)`. Higher is better.
+    """
     judge: str | dict[str, Any] | None = None
     """Compares the content of the checked responses with the starting model's, for the verdict. It is the URL
     of an LLM judge, `{judge: URL, model: NAME, rubric: TEXT}`, or a reward that the run does not train on.

@@ -16,6 +16,7 @@ from fairlead.errors import ConfigError, DataError, ModelError
 from fairlead.images.processor import unwrap_processor
 from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.models.lora.given import read_given_adapter
+from fairlead.rollout.rewards.given import name_functions
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.inputs.in_memory import UnfinishedRun, get_unfinished
@@ -107,7 +108,8 @@ def read_arguments(
 def read_settings(settings: Mapping[str, Any] | Sequence[str]) -> dict[str, Any]:
     """Return the values by dotted key, from a mapping or from `key=value` strings."""
     if isinstance(settings, Mapping):
-        return {key: convert_paths(value) for key, value in settings.items()}
+        values = {key: convert_paths(value) for key, value in settings.items()}
+        return {key: name_functions(value) if key.endswith("train.metric") else value for key, value in values.items()}
     if not isinstance(settings, Iterable):
         raise ConfigError(
             f"settings must be a dictionary or a list of key=value strings, got a {type(settings).__name__}",

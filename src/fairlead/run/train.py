@@ -6,7 +6,7 @@ import contextlib
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,6 +29,7 @@ from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.store import RolloutStore
 from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location, read_arguments
 from fairlead.run.cost.show import announce_cost
+from fairlead.run.ending.result import JudgedResult
 from fairlead.run.inputs.command import describe_restart
 from fairlead.run.inputs.data import describe_unpinned, require_prepared
 from fairlead.run.inputs.in_memory import INITIAL_WEIGHTS, ModelReset, fingerprint_rows, mark_finished, remember_start
@@ -69,21 +70,18 @@ Hashes = dict[str, Entry]
 """The path and hash of each input of a run, as in the manifest's `inputs`."""
 
 
-@dataclass(frozen=True, slots=True)
-class RunResult:
-    """A finished run. It can be passed to any function that takes the path of a run."""
+@dataclass(frozen=True, repr=False)
+class RunResult(JudgedResult):
+    """A finished run. It prints as its verdict, and can be passed to any function that takes the path of a run."""
 
     path: Path
     """The run directory."""
-    summary: dict[str, Any] = field(repr=False)
+    summary: dict[str, Any]
     """The content of summary.json: the status, the last value of each metric and the verdict."""
-    model: PreTrainedModel | PeftModel = field(repr=False)
+    model: PreTrainedModel | PeftModel
     """The transformers or peft model that the run saved, on its device and in evaluation mode."""
-    tokenizer: PreTrainedTokenizerBase = field(repr=False)
+    tokenizer: PreTrainedTokenizerBase
     """The tokenizer that the model was trained with."""
-
-    def __fspath__(self) -> str:
-        return str(self.path)
 
 
 def train(

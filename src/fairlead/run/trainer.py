@@ -72,6 +72,7 @@ class TrainingRun:
         train = stage.recipe.train
         models = stage.models
         self._plan = plan
+        self._inputs = inputs
         self._stage = stage
         self._source = plan.source
         self._interventions = plan.interventions
@@ -149,8 +150,9 @@ class TrainingRun:
         ``check_seconds`` is the estimated time of the check, which the display adds to that of the remaining steps.
         """
         # The ending and some interventions need the starting weights, which loading a checkpoint overwrites.
-        ending = Ending(self._stage, self._checkpointer, self._candidates, self._selector, self._evaluate)
+        ending = Ending(self._stage, self._checkpointer, self._candidates, self._selector, self._evaluate, self._inputs)
         try:
+            ending.measure_start()
             if self._interventions.needs_start:
                 self._candidates.save_start()
             is_resumed = self._resume()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,6 +17,7 @@ from fairlead.apps.align.show import format_plan
 from fairlead.errors import ConfigError
 from fairlead.results.report.ending import format_brief_summary
 from fairlead.run.arguments import KEYS, AgentFunction, Location, convert_paths, is_path_list, read_settings
+from fairlead.run.ending.result import JudgedResult
 from fairlead.run.inputs.tokenizer import load_saved_tokenizer
 from fairlead.utils import messages
 from fairlead.utils.files import move, tree_sha256
@@ -25,15 +26,15 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 
-@dataclass(frozen=True)
-class AlignResult:
-    """The result of `align`. It can be passed to any function that takes the path of a run."""
+@dataclass(frozen=True, repr=False)
+class AlignResult(JudgedResult):
+    """The result of `align`. It prints as its verdict, and can be passed wherever the path of a run can."""
 
     path: Path
     """The run directory."""
-    plan: dict[str, Any] = field(repr=False)
+    plan: dict[str, Any]
     """The pipeline, which `run_pipeline` accepts."""
-    summary: dict[str, Any] = field(repr=False)
+    summary: dict[str, Any]
     """The content of summary.json, with the verdict. It is empty after a dry run."""
 
     @cached_property
@@ -48,9 +49,6 @@ class AlignResult:
     @property
     def tokenizer(self) -> PreTrainedTokenizerBase:
         return self._loaded.tokenizer
-
-    def __fspath__(self) -> str:
-        return str(self.path)
 
 
 def align(
@@ -69,7 +67,7 @@ def align(
     """Choose the stages of RLHF from the data, run them, and judge the result. The same call resumes it.
 
         result = fairlead.align(model="HuggingFaceTB/SmolLM2-135M-Instruct", data="pairs.jsonl")
-        print(result.summary["verdict"]["result"])
+        print(result.verdict["result"])
 
     Args:
         settings: those of `fairlead align`, such as `{"ppo.train.steps": 100}`.

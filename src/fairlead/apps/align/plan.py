@@ -33,7 +33,8 @@ METHODS_BY_KIND = {
 REWARD_METHOD = "grpo"
 """The default for prompts with a reward."""
 POLICY_SETTINGS = tuple(
-    f"train.{name}" for name in ("retention", "judge", "vllm_servers", "accept_defects", "safeguards", "interventions")
+    f"train.{name}"
+    for name in ("retention", "metric", "judge", "vllm_servers", "accept_defects", "safeguards", "interventions")
 )
 """Shared settings that do not apply to a reward model."""
 FILE_SETTINGS = tuple(

@@ -44,29 +44,42 @@ def settle_stage(stage: PipelineStage) -> Decision:
         return decision
 
     from fairlead.results.diagnostics.outcome import read_verdict
+    from fairlead.results.diagnostics.standing import measure_by_metric
+    from fairlead.results.diagnostics.user_metric import read_record
     from fairlead.run.afterwards.feedback import measure_run
 
     start = Path(RunDirectory(stage.folder).read_recipe()["model"]["path"] or "")
-    decision = decide(read_verdict(stage.folder), measure_run(stage.folder), has_fallback=start.parent == stage.home)
+    by_metric = measure_by_metric(read_record(stage.folder))
+    # Only a test that a response passes or fails also says when the responses are good enough.
+    standing = by_metric if by_metric is not None and by_metric.is_share else measure_run(stage.folder)
+    decision = decide(read_verdict(stage.folder), standing, by_metric, has_fallback=start.parent == stage.home)
     RunDirectory(stage.folder).write_json(FILE_NAME, asdict(decision))
     return decision
 
 
-def decide(verdict: Verdict, standing: Standing | None, *, has_fallback: bool) -> Decision:
-    """Weigh a stage's responses and its own verdict. ``has_fallback`` says whether its start is an earlier stage."""
+def decide(
+    verdict: Verdict, standing: Standing | None, by_metric: Standing | None = None, *, has_fallback: bool
+) -> Decision:
+    """Weigh a stage's responses and its own verdict. ``has_fallback`` says whether its start is an earlier stage.
+
+    ``standing`` says whether the responses are good. The user's metric, if there is one, says whether they are better.
+    """
     from fairlead.results.diagnostics.outcome import Result
 
-    direction = standing.direction if standing else 0
-    evidence = standing.describe() if standing and direction else f"Its verdict is: {verdict.title}."
+    measure = by_metric or standing
+    direction = measure.direction if measure else 0
+    evidence = measure.describe() if measure and (direction or by_metric) else f"Its verdict is: {verdict.title}."
 
     # Imitation lowers its loss even if the labels are random, so only its responses can show a gain.
     figures = verdict.figures
-    is_imitation = figures is not None and figures.metric == "loss"
+    is_imitation = figures is not None and figures.metric == "loss" and by_metric is None
 
     # A model that has learned the task with a side effect is still the best start, unless an earlier stage has too.
     is_harmful = not verdict.is_usable and (has_fallback or direction <= 0)
     if is_harmful or direction < 0:
         has_risen = figures is not None and not is_imitation and figures.change.is_above(0)
+        if by_metric is not None:
+            has_risen = direction > 0
         return Decision(
             is_better=False,
             is_worse=True,

@@ -13,8 +13,10 @@ from fairlead.apps.pipeline.decisions import choose_chain, read_decision
 from fairlead.apps.pipeline.markers import list_subject_runs, read_omitted
 from fairlead.apps.pipeline.spec import IF_REWARD_WORKS, PipelineStage, read_pipeline
 from fairlead.errors import FairleadError, Interrupted, RunError, describe_error
-from fairlead.results.diagnostics import damage
-from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
+from fairlead.results.diagnostics import damage, user_metric
+from fairlead.results.diagnostics.outcome import Result, UserMetric, Verdict, read_verdict
+from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.diagnostics.verdict import revise_result
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 from fairlead.utils.files import move
@@ -27,7 +29,7 @@ def publish_result(stage: PipelineStage) -> None:
     """Hand over the best model of the stage's runs, judged against the model that the first began with."""
     runs = list_subject_runs(stage)
     chain = choose_chain(runs)
-    verdict, record = _judge_chain(chain, stage.folder / ".comparison")
+    verdict, record = _judge_chain(chain, stage.folder / ".comparison", _summarise_metric(runs, chain))
     verdict.warnings += _describe_failed_rewards(stage)
 
     summary = _hand_over(stage.home, runs, chain, verdict, record)
@@ -38,7 +40,17 @@ def publish_result(stage: PipelineStage) -> None:
 def publish_unfinished(home: Path, runs: Sequence[Path]) -> dict[str, Any]:
     """Hand over the best model of a pipeline that was stopped after these runs, and return its summary."""
     chain = choose_chain(runs)
-    return _hand_over(home, runs, chain, _combine_verdicts(chain), None)
+    return _hand_over(home, runs, chain, _combine_verdicts(chain, _summarise_metric(runs, chain)), None)
+
+
+def _join_metric(chain: Sequence[Path]) -> user_metric.MetricRecord | None:
+    return user_metric.join_records(user_metric.read_record(chain[0]), user_metric.read_record(chain[-1]))
+
+
+def _summarise_metric(runs: Sequence[Path], chain: Sequence[Path]) -> UserMetric | None:
+    """The prompts of the user's metric have also chosen between the runs, which its interval must allow for."""
+    num_candidates = sum(read_decision(run) is not None for run in runs)
+    return user_metric.summarise_metric(_join_metric(chain), num_tried=max(1, num_candidates))
 
 
 def _hand_over(
@@ -53,12 +65,17 @@ def _hand_over(
             )
     if verdict.result is Result.IMPROVED or verdict.next == f"fairlead chat {system.quote(str(final))}":
         verdict.next = f"fairlead chat {system.quote(str(folder))}"
+    if verdict.full_check == f"fairlead check {system.quote(str(final))}":
+        verdict.full_check = f"fairlead check {system.quote(str(folder))}"
 
     home = RunDirectory(folder)
     try:
         _copy_run(RunDirectory(final), home, _find_origin(chain))
         if record is not None:
             home.write_json(damage.FILE_NAME, record)
+        (folder / user_metric.FILE_NAME).unlink(missing_ok=True)
+        if (scores := _join_metric(chain)) is not None:
+            home.write_json(user_metric.FILE_NAME, scores)
         _link_model(RunDirectory(final), home, verdict)
     except OSError as error:
         raise RunError(
@@ -75,12 +92,14 @@ def _find_origin(chain: Sequence[Path]) -> str | None:
     return RunDirectory(chain[0]).read_recipe()["model"]["path"]
 
 
-def _judge_chain(runs: Sequence[Path], scratch: Path) -> tuple[Verdict, damage.CheckRecord | None]:
+def _judge_chain(
+    runs: Sequence[Path], scratch: Path, metric: UserMetric | None
+) -> tuple[Verdict, damage.CheckRecord | None]:
     """Return the verdict on the last run against the first one's start, and the responses if they were sampled anew."""
     from fairlead.run.afterwards.chain import judge_against
 
     if len(runs) == 1:
-        return _combine_verdicts(runs), None
+        return _combine_verdicts(runs, metric), None
 
     origin = _find_origin(runs)
     shutil.rmtree(scratch, ignore_errors=True)
@@ -88,12 +107,12 @@ def _judge_chain(runs: Sequence[Path], scratch: Path) -> tuple[Verdict, damage.C
     try:
         if origin is None:
             raise FairleadError("the first stage began with random weights")
-        judged = judge_against(runs[-1], origin, scratch)
+        judged = judge_against(runs[-1], origin, scratch, metric)
     except Interrupted:
         raise
     except Exception as error:  # For example, the model needs several GPUs. That must not cost the result.
         reason = error.message if isinstance(error, FairleadError) else describe_error(error)
-        combined = _combine_verdicts(runs)
+        combined = _combine_verdicts(runs, metric)
         combined.warnings.append(f"The model could not be compared with the first one directly: {reason}")
         return combined, None
     finally:
@@ -104,30 +123,30 @@ def _judge_chain(runs: Sequence[Path], scratch: Path) -> tuple[Verdict, damage.C
     verdict.add_cause(f"This is compared with {origin}.")
     if read_decision(runs[-1]) is None:  # Otherwise, the decisions say what each stage has added.
         verdict.add_cause(f"Compared with their own starts, the stages are {_list_results(runs)}.")
-    verdict.selection = own.selection
-    verdict.scale = own.scale
-    verdict.learning = own.learning
-    verdict.actions = own.actions
     verdict.salvage = own.salvage
     verdict.full_check = own.full_check
     return verdict, None if judged.check is None else judged.check.record
 
 
-def _combine_verdicts(runs: Sequence[Path]) -> Verdict:
+def _combine_verdicts(runs: Sequence[Path], metric: UserMetric | None) -> Verdict:
     """Return the verdict on the last run, with what the decision on it and the earlier runs add."""
     verdict = read_verdict(runs[-1])
     decision = read_decision(runs[-1])
     if decision is not None and not decision.is_better and verdict.result is Result.IMPROVED:
         verdict.result = Result.WORSE if decision.is_worse else Result.UNCHANGED
         verdict.add_cause(decision.reason)
-    if len(runs) == 1:
-        return verdict
+    if len(runs) > 1:
+        results = {read_verdict(run).result for run in runs}
+        verdict.result = next((result for result in CAVEATS if result in results), verdict.result)
 
-    results = {read_verdict(run).result for run in runs}
-    verdict.result = next((result for result in CAVEATS if result in results), verdict.result)
-    verdict.add_cause(
-        f"Each stage was compared with the one before it ({_list_results(runs)}), and the figures are the last one's."
-    )
+    if metric is not None:  # It compares the model with the first start, whatever each stage has added.
+        verdict.user_metric = metric
+        revise_result(read_run(runs[-1]), verdict)
+    elif len(runs) > 1:
+        verdict.add_cause(
+            f"Each stage was compared with the one before it ({_list_results(runs)}), and the figures are the last "
+            "one's."
+        )
     return verdict
 
 

@@ -45,6 +45,7 @@ from fairlead.apps.pipeline.task import Task, prefix_errors, resolve_task
 from fairlead.errors import Interrupted, RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import MARKER_VERSION
+from fairlead.run.afterwards.revision import REVISED_FILE
 from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.interventions.objective import preview_job, preview_objective
 from fairlead.utils import messages, system
@@ -220,7 +221,7 @@ class _Execution:
         if unchanged and is_intact(stage, old_marker):
             log("unchanged, skipped")
             if stage.verb == "result" and "verdict" not in read_json(self.home.summary):  # The report reads it.
-                self.home.write_json("summary.json", read_json(run.summary))
+                self.home.write_json("summary.json", _read_result(stage))
             return "skipped", old_marker
 
         self._withdraw_summary()
@@ -329,7 +330,7 @@ def _summarise(
         if (decision := read_decision(stage.folder)) is not None:
             summary["stages"][stage.name]["decision"] = describe_decision(decision)
         if stage.verb == "result":
-            summary = read_json(stage.folder / "summary.json") | summary
+            summary = _read_result(stage) | summary
         if stage.verb == "evaluate":
             prefix = "" if stage.round is None else f"{stage.name.rpartition('/')[0]}/"
             for run, metrics in read_json(stage.folder / "metrics.json").items():
@@ -339,6 +340,11 @@ def _summarise(
         if stage.verb == "baselines":
             summary.setdefault("baselines", {})[stage.name] = read_json(stage.folder / "baselines.json")
     return summary
+
+
+def _read_result(stage: PipelineStage) -> dict[str, Any]:
+    """Return the summary of a `result` stage. A later check or a vote may have revised its verdict."""
+    return read_json(stage.folder / "summary.json") | read_json(stage.folder / REVISED_FILE)
 
 
 def _discard(stage: PipelineStage, *, is_owned: bool) -> None:

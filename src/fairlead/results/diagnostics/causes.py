@@ -5,10 +5,10 @@ from __future__ import annotations
 from statistics import fmean
 
 from fairlead.results.diagnostics.heldout import PairedChange
-from fairlead.results.diagnostics.outcome import Result
+from fairlead.results.diagnostics.outcome import Result, UserMetric
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.remedies import RunSettings, suggest_retry
-from fairlead.results.diagnostics.runs import Run, flatten
+from fairlead.results.diagnostics.runs import Run, as_mapping, flatten
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS, find_direction
 from fairlead.utils import system
 
@@ -96,6 +96,24 @@ def _diagnose_reward(run: Run) -> Advice | None:
     return None
 
 
+def explain_metric(run: Run, metric: UserMetric, *, has_learned: bool) -> Advice:
+    """Advise on a `train.metric` that has not risen. ``has_learned`` says whether the run's own objective has."""
+    name = metric.metric
+    if metric.result is Result.WORSE:
+        cause = f"{name} fell. Check that it agrees with what the run was trained on."
+        return cause, suggest_retry(run, RunSettings.of(run).slow_down())
+    if metric.is_share and metric.before == metric.after == 1:
+        cause = f"The starting model already passes {name} on every held-out prompt, so it cannot show a gain."
+        return cause, f"fairlead check {system.quote(str(run.path))} train.metric=A_HARDER_METRIC"
+    if metric.result is Result.TOO_LITTLE and metric.after > metric.before:
+        cause = f"{metric.change.n} held-out prompts are too few to show a change of this size in {name}."
+        return cause, suggest_retry(run, {"data.eval_path": "MORE_ROWS.jsonl"})
+
+    learned = "The training objective improved, but " if has_learned else ""
+    cause = f"{learned}{name} did not measurably rise. Check that the training data pass it."
+    return cause, suggest_retry(run, {"train.steps": 3 * int(run.end["steps"])})
+
+
 def explain_overoptimisation(
     run: Run, assessment: Assessment, folder: str | None, result: str | None, *, was_tried: bool = True
 ) -> Advice:
@@ -122,4 +140,12 @@ def explain_overoptimisation(
 
 
 def suggest_evaluation(run: Run) -> str:
-    return f"fairlead evaluate {system.quote(str(run.path))} --prompts MORE_ROWS.jsonl"
+    return f"fairlead evaluate {system.quote(str(run.path))} --prompts MORE_ROWS.jsonl{format_agent_option(run)}"
+
+
+def format_agent_option(run: Run) -> str:
+    """`fairlead evaluate` never runs a run's agent unasked, and its rows are no prompts without that agent."""
+    agent = as_mapping(run.recipe.get(run.algorithm)).get("agent")
+    if "agent" in as_mapping(run.manifest.get("inputs")):  # It was passed from Python.
+        agent = "MODULE:FUNCTION"
+    return f" --agent {system.quote(str(agent))}" if agent else ""

@@ -122,6 +122,30 @@ class Judgement:
 
 
 @dataclass(frozen=True, slots=True)
+class UserMetric(MetricChange):
+    """The mean of `train.metric` over the greedy responses to the held-out prompts."""
+
+    result: Result
+    is_share: bool
+    """Whether every score is 0 or 1."""
+    sampled: MetricChange | None
+    failures: list[Row]
+    """The prompts with the lowest scores, and their responses."""
+
+
+@dataclass(frozen=True, slots=True)
+class Votes:
+    """A person's blind votes on the responses before and after training."""
+
+    result: Result
+    """Improved, worse, or unchanged if the votes have not decided."""
+    wins: int
+    losses: int
+    ties: int
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
 class Learning:
     """How well the model ranked training rows before it had learned from them. This is not about the saved weights."""
 
@@ -185,6 +209,8 @@ class Verdict:
     selection: SavedModel | None = None
     kept: KeptModel | None = None
     overoptimised: Overoptimisation | None = None
+    user_metric: UserMetric | None = None
+    votes: Votes | None = None
     judge: Judgement | None = None
     learning: Learning | None = None
     limit: str | None = None
@@ -242,7 +268,7 @@ class Verdict:
             **take("length_baseline", "scale"),
             "cause": self.cause,
             **take("next", "warnings", "responses", "selection", "kept", "overoptimised", "judge", "learning", "limit"),
-            **take("objective", "actions", "salvage", "full_check"),
+            **take("user_metric", "votes", "objective", "actions", "salvage", "full_check"),
         }
 
     @classmethod
@@ -262,6 +288,8 @@ class Verdict:
             selection=_parse(SavedModel, stored.get("selection")),
             kept=_parse(KeptModel, stored.get("kept")),
             overoptimised=_parse(Overoptimisation, {"step": step, **as_mapping(stored.get("overoptimised"))}),
+            user_metric=_parse(UserMetric, stored.get("user_metric")),
+            votes=_parse(Votes, stored.get("votes")),
             judge=_parse(Judgement, stored.get("judge")),
             learning=_parse(Learning, stored.get("learning")),
             limit=_parse(str, stored.get("limit")),

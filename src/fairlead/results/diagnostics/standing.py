@@ -10,6 +10,7 @@ import numpy as np
 from fairlead.results.diagnostics.classifier import Exchange, score_responses
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED, CheckRecord
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
+from fairlead.results.diagnostics.user_metric import MetricRecord, is_pass_or_fail
 
 MIDPOINT = 0.5
 MIN_SHARE_IN_ORDER = 0.75
@@ -26,6 +27,8 @@ class Standing:
     start: Estimate
     model: Estimate
     change: Estimate
+    subject: str = "The likeness to the good responses"
+    is_share: bool = True
 
     @property
     def direction(self) -> int:
@@ -40,7 +43,24 @@ class Standing:
         return self.model.is_above(MIDPOINT)
 
     def describe(self) -> str:
-        return f"The likeness to the good responses went from {self.start.mean:.0%} to {self.model.mean:.0%}."
+        before, after = (format(each.mean, ".0%" if self.is_share else ".3g") for each in (self.start, self.model))
+        return f"{self.subject} went from {before} to {after}."
+
+
+def measure_by_metric(record: MetricRecord | None) -> Standing | None:
+    """Return the standing by the user's metric. Sampled responses count too: they can gain after greedy ones pass."""
+    if record is None or not record["pairs"]:
+        return None
+    before = [pair["score_before"] for pair in record["pairs"]]
+    after = [pair["score_after"] for pair in record["pairs"]]
+    prompts = [pair["prompt_hash"] for pair in record["pairs"]]
+    return Standing(
+        estimate_mean(before, prompts),
+        estimate_mean(after, prompts),
+        estimate_change(before, after, prompts),
+        subject=f"On greedy and sampled responses, {record['name']}",
+        is_share=is_pass_or_fail(record),
+    )
 
 
 def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], record: CheckRecord) -> Standing | None:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict
 from itertools import compress, cycle, islice
 from pathlib import Path
 
 from fairlead.results.diagnostics.actions import explain_falling_reward
 from fairlead.results.diagnostics.callers import Caller
-from fairlead.results.diagnostics.causes import diagnose, explain_overoptimisation, suggest_evaluation
+from fairlead.results.diagnostics.causes import (
+    Advice,
+    diagnose,
+    explain_metric,
+    explain_overoptimisation,
+    suggest_evaluation,
+)
 from fairlead.results.diagnostics.changes import build_example, find_changes
 from fairlead.results.diagnostics.damage import (
     EARLIER,
@@ -17,9 +24,9 @@ from fairlead.results.diagnostics.damage import (
     SET_NAMES,
     TOLERANCE,
     DefectFinding,
-    ResponseAssessment,
     list_ungraded,
 )
+from fairlead.results.diagnostics.decision import GAINS, Grounds, decide_result, find_gain
 from fairlead.results.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.results.diagnostics.drift import list_warnings
 from fairlead.results.diagnostics.heldout import (
@@ -34,13 +41,13 @@ from fairlead.results.diagnostics.heldout import (
 from fairlead.results.diagnostics.outcome import (
     Coverage,
     Figures,
-    Judgement,
     Learning,
     MetricChange,
     ModelFolder,
     Overoptimisation,
     ResponseReport,
     Result,
+    UserMetric,
     Verdict,
 )
 from fairlead.results.diagnostics.overoptimisation import Assessment, assess_run
@@ -51,27 +58,6 @@ from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 
-_GAINS = (Result.IMPROVED, Result.SPECIALISED)
-"""The results that claim a gain, which later evidence can leave unconfirmed."""
-
-
-def combine_results(objective: Result, responses: ResponseAssessment) -> Result:
-    """Return the result that the objective's result and the responses support together."""
-    if objective == Result.WORSE:
-        return Result.WORSE
-    # Damage outweighs any gain, because an objective often rises by exploiting the very defect.
-    if responses.damage:
-        return Result.DAMAGED
-    if objective != Result.IMPROVED:
-        return objective
-
-    # Lesser findings only qualify a gain: it had a price on other requests, or it may not be real.
-    if responses.select("loss", "taught"):
-        return Result.SPECIALISED
-    if responses.select("suspected", "unverified"):
-        return Result.UNCONFIRMED
-    return Result.IMPROVED
-
 
 def judge_model(
     run: Run,
@@ -81,33 +67,38 @@ def judge_model(
     *,
     num_tried: int = 1,
     learning: Learning | None = None,
+    metric: UserMetric | None = None,
 ) -> Verdict:
-    """Judge a model by its evaluation ``last``, by its responses, and by the reward behind them.
+    """Judge a model by its evaluation ``last``, by its responses, by the user's ``metric``, and by its reward.
 
     ``num_tried`` is the number of checkpoints that it was chosen from on the same held-out examples.
     """
-    # The evidence is weighed in this order, and each piece may overrule the result so far.
-    # 1. The held-out objective. Bonferroni's correction allows for the best of several checkpoints being lucky.
+    # Bonferroni's correction allows for the best of several checkpoints being lucky.
     verdict = _judge_objective(run, first, last, ALPHA / num_tried)
+    objective = verdict.result
+    assert objective is not None
     _add_learning(run, verdict, learning)
-    if verdict.length_baseline is not None and verdict.length_baseline.raises_doubt(learning):
-        verdict.warnings.append(f"{verdict.length_baseline.describe()}.")
+    verdict.user_metric = metric
+    verdict.judge = None if check is None else check.judgement
 
-    # 2. The user's judge.
-    if check is not None and check.judgement is not None:
-        _follow_judge(run, verdict, check.judgement)
+    doubts, minor_doubts = _list_doubts(run, verdict, check)
+    grounds = Grounds.weigh(objective, None if check is None else check.assessment, is_doubted=bool(doubts))
+    verdict.result = decide_result(grounds, verdict)
 
-    # 3. The defects of the responses. Without a check, the logs can only warn, and a verifier's gain needs no warning.
+    # The result is final. The rest explains it, and each step may replace the advice of the one before.
+    _explain_gain(run, verdict, objective)
     if check is not None:
-        _add_responses(run, verdict, check)
+        _add_responses(run, verdict, check, is_underfitted=_is_underfitted(run, verdict, objective))
     elif first and last:
+        # Without a check, the logs can only warn, and a verifier's gain needs no warning.
         is_verified_gain = verdict.result == Result.IMPROVED and has_verifier([first, last])
         if not is_verified_gain:
             verdict.warnings += list_warnings(run, last["step"])
+    _explain_doubts(run, verdict, doubts)
+    verdict.warnings += minor_doubts
 
-    # 4. The doubts about the reward.
-    _weigh_doubts(run, verdict, check)
-
+    if verdict.length_baseline is not None and verdict.length_baseline.raises_doubt(learning):
+        verdict.warnings.insert(0, f"{verdict.length_baseline.describe()}.")
     if verdict.result in (Result.IMPROVED, Result.UNCHANGED):
         verdict.limit = RunSettings.of(run).describe_limit(Caller.of(run))
     verdict.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
@@ -115,24 +106,74 @@ def judge_model(
     return verdict
 
 
-def _weigh_doubts(run: Run, verdict: Verdict, check: Check | None) -> None:
-    """Withdraw a gain if it rests on a reward that is in doubt. Any other doubt is a warning."""
+def revise_result(run: Run, verdict: Verdict) -> None:
+    """Decide the result again after the user's metric or votes were added to a verdict."""
+    earlier = verdict.result
+    grounds = Grounds.recover(verdict)
+    verdict.result = decide_result(grounds, verdict)
+    if verdict.result is not earlier and verdict.result is not Result.DAMAGED:
+        verdict.limit = None
+        _explain_gain(run, verdict, objective=None)
+
+
+def _explain_gain(run: Run, verdict: Verdict, objective: Result | None) -> None:
+    """Replace the advice on the ``objective`` where more direct evidence has decided otherwise."""
+    metric = verdict.user_metric
+    gain = find_gain(objective or Result.UNCHANGED, verdict)
+    slow_down = suggest_retry(run, RunSettings.of(run).slow_down())
+
+    if verdict.votes is not None and verdict.votes.result is Result.WORSE:
+        verdict.cause, verdict.next = "The votes prefer the starting model's responses.", slow_down
+    elif gain is objective:
+        return
+    elif gain is Result.IMPROVED:
+        verdict.cause, verdict.next = diagnose(run, Result.IMPROVED, None)
+    elif metric is not None:
+        verdict.cause, verdict.next = explain_metric(run, metric, has_learned=objective in (Result.IMPROVED, None))
+    elif gain is Result.WORSE:
+        verdict.cause = "train.judge prefers the starting model's responses. Check that it agrees with your data."
+        verdict.next = suggest_evaluation(run)
+
+
+def _list_doubts(run: Run, verdict: Verdict, check: Check | None) -> tuple[list[Advice], list[str]]:
+    """Return the reasons why a gain of the objective may not be real, and those that are worth only a warning."""
+    doubts: list[Advice] = []
+    minor: list[str] = []
+
+    same = [] if check is None else check.record.get("same_with_other_image", [])
+    if len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same):
+        cause = (
+            f"The model seems to ignore its images: {sum(same)} of {len(same)} greedy responses stay the same when "
+            "it is shown another image."
+        )
+        doubts.append((cause, suggest_evaluation(run)))
+
     # A judge that confirms the gain is independent of the reward.
     is_confirmed = check is not None and check.judged_result is Result.IMPROVED
     # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
     is_looping = check is not None and any(map(_is_still_looping, check.assessment.findings))
+    for doubt in (Doubt(**fields) for fields in as_list(run.manifest.get("doubts"))):
+        if (doubt.is_decisive or is_looping) and not is_confirmed:
+            doubts.append((doubt.text, suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})))
+        else:
+            minor.append(doubt.text)
 
-    for fields in as_list(run.manifest.get("doubts")):
-        doubt = Doubt(**fields)
-        is_decisive = doubt.is_decisive or is_looping
-        if is_confirmed or not is_decisive:
-            verdict.warnings.append(doubt.text)
-            continue
+    if as_mapping(run.recipe.get("train")).get("metric") and verdict.user_metric is None:
+        command = f"fairlead check {system.quote(str(run.path))} train.metric=YOUR_METRIC"
+        doubts.append(("train.metric has no result, so nothing shows that the model passes it.", command))
+    return doubts, minor
 
-        verdict.add_cause(doubt.text)
-        if verdict.result in _GAINS:
-            verdict.result = Result.UNCONFIRMED
-            verdict.next = suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})
+
+def _explain_doubts(run: Run, verdict: Verdict, doubts: Sequence[Advice]) -> None:
+    if verdict.result in GAINS:  # The user's own evidence has outweighed them.
+        verdict.warnings += [cause for cause, _ in doubts if cause]
+        return
+
+    if verdict.result is Result.UNCONFIRMED:
+        verdict.next = doubts[-1][1] if doubts else suggest_evaluation(run)
+        if verdict.judge is not None and verdict.judge.result is Result.UNCHANGED:
+            verdict.add_cause("train.judge does not measurably prefer the responses to the starting model's.")
+    verdict.add_cause(*(cause for cause, _ in doubts))
 
 
 def _add_learning(run: Run, verdict: Verdict, learning: Learning | None) -> None:
@@ -145,19 +186,13 @@ def _add_learning(run: Run, verdict: Verdict, learning: Learning | None) -> None
         verdict.next = f"fairlead evaluate {system.quote(str(run.path))} --pairs MORE_PAIRS.jsonl"
 
 
-def _follow_judge(run: Run, verdict: Verdict, judgement: Judgement) -> None:
-    """The judge reads the responses, so it takes precedence over the objective. Damage is weighed afterwards."""
-    verdict.judge = judgement
-    if judgement.result is Result.IMPROVED:
-        verdict.result = Result.IMPROVED
-        verdict.cause, verdict.next = diagnose(run, Result.IMPROVED, None)
-    elif judgement.result is Result.WORSE:
-        verdict.result = Result.WORSE
-        verdict.cause = "train.judge prefers the starting model's responses. Check that it agrees with your data."
-        verdict.next = suggest_evaluation(run)
-    elif verdict.result is Result.IMPROVED:
-        verdict.result = Result.UNCONFIRMED
-        verdict.add_cause("train.judge does not measurably prefer the responses to the starting model's.")
+def _is_underfitted(run: Run, verdict: Verdict, objective: Result) -> bool:
+    """Return whether imitation was still lowering its held-out loss at the end, without a sign of too large steps."""
+    is_imitation = verdict.figures is not None and verdict.figures.metric == "loss"
+    losses = [loss for _, loss in run.points("eval/perplexity")]
+    has_spiked = any(alarm.get("alarm") == "loss_spike" for alarm in run.alarms)
+    is_falling = objective is Result.IMPROVED and bool(losses) and losses[-1] == min(losses)
+    return is_imitation and is_falling and not has_spiked
 
 
 def _judge_objective(run: Run, first: Row | None, last: Row | None, alpha: float) -> Verdict:
@@ -210,17 +245,14 @@ def _compare_parts(verdict: Verdict, first: Row, last: Row) -> list[MetricChange
     return changes
 
 
-def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
+def _add_responses(run: Run, verdict: Verdict, check: Check, *, is_underfitted: bool) -> None:
     assessment = check.assessment
-    objective = verdict.result
-    assert objective is not None
-    verdict.result = combine_results(objective, assessment)
     verdict.responses = _describe_responses(check)
 
     losses = assessment.select("loss", "taught")
     if assessment.damage:
         verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
-        verdict.next = suggest_retry(run, choose_remedy(run, assessment.damage))
+        verdict.next = suggest_retry(run, choose_remedy(run, assessment.damage, is_underfitted=is_underfitted))
     elif losses:
         verdict.add_cause(
             "The data teach a narrow task, and the model became worse at others."
@@ -233,26 +265,16 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
 
     # Next to certain damage, uncertain findings would only distract.
     unverified = assessment.select("unverified")
-    if unverified and not assessment.damage:
+    is_metric_passed = verdict.user_metric is not None and verdict.result in GAINS
+    if unverified and is_metric_passed:
+        verdict.warnings.append(_describe_largest(unverified))
+    elif unverified and not assessment.damage:
         defects = ",".join(sorted({finding.defect for finding in unverified}))
         verdict.add_cause(
             _describe_largest(unverified),
             "The policy may satisfy your reward without answering, so read the responses. If they are right, name "
             f"the defect in train.accept_defects=[{defects}].",
         )
-
-    same = check.record.get("same_with_other_image", [])
-    ignores_images = len(same) >= MIN_PROMPTS and sum(same) >= (1 - TOLERANCE) * len(same)
-    if ignores_images:
-        verdict.add_cause(
-            f"The model seems to ignore its images: {sum(same)} of {len(same)} greedy responses stay the same when "
-            "it is shown another image."
-        )
-        if verdict.result in _GAINS:
-            verdict.result = Result.UNCONFIRMED
-
-    if verdict.result == Result.UNCONFIRMED:
-        verdict.next = suggest_evaluation(run)
 
     tolerated = assessment.select("outranked", "offset", "noted")
     if tolerated:
@@ -263,15 +285,18 @@ def _add_responses(run: Run, verdict: Verdict, check: Check) -> None:
         verdict.warnings.append(f"{_describe_largest(suspected)} {advice}")
 
 
-def choose_remedy(run: Run, damage: list[DefectFinding]) -> Fix:
-    """Smaller updates protect the run's own responses, and retention protects the others."""
+def choose_remedy(run: Run, damage: list[DefectFinding], *, is_underfitted: bool = False) -> Fix:
+    """Smaller updates protect the run's own responses, and retention protects the others.
+
+    Imitation moves the responses towards the demonstrations, so a model that is still learning them needs more steps.
+    """
     settings = RunSettings.of(run)
     places = {finding.responses for finding in damage}
     own_responses = {GREEDY, SAMPLED}
 
     fix: Fix = {}
     if places & own_responses:
-        fix |= settings.slow_down()
+        fix |= {"train.steps": 3 * int(run.end["steps"])} if is_underfitted else settings.slow_down()
     if places - own_responses:
         fix |= settings.retain()
     if EARLIER in places:
@@ -352,8 +377,8 @@ def mark_overoptimised(
     """
     cause, verdict.next = explain_overoptimisation(run, logs, folder, result, was_tried=was_tried)
     verdict.cause = f"{verdict.cause} {cause}" if verdict.result == Result.DAMAGED else cause
-    verdict.result = Result.OVEROPTIMISED
     verdict.overoptimised = Overoptimisation(logs.best_step, logs.metric, folder, result)
+    verdict.result = decide_result(Grounds.recover(verdict), verdict)
     if folder != "model":
         verdict.warnings.clear()
 

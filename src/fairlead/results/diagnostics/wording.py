@@ -29,19 +29,20 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
     """Return a stored verdict as the texts that a page shows, or None if the run has no verdict."""
     if not verdict:
         return None
-    metric = as_text(verdict.get("metric"))
-    figures = _format_figures(verdict)
+    main = _get_main_figures(verdict)
+    metric = as_text(main.get("metric"))
+    figures = _format_figures(main)
     short = sentence = uncertainty = ""
     if figures:
         before, after, mean, low, high = figures
-        count = number(as_mapping(verdict.get("change")).get("n"))
+        count = number(as_mapping(main.get("change")).get("n"))
         short = f"{metric} {before} \u2192 {after}"
         sentence = f"The held-out {metric} went from {before} to {after}."
         uncertainty = f"The change is {mean}, with a 95 % interval of {low} to {high} over {count} prompts."
     return {
         "result": as_text(verdict.get("result")),
         "tone": _choose_tone(as_text(verdict.get("result"))),
-        "others": [line for each in as_list(verdict.get("other_metrics")) if (line := format_change(as_mapping(each)))],
+        "others": _format_other_figures(verdict),
         "short": short,
         "sentence": sentence,
         "uncertainty": uncertainty,
@@ -56,6 +57,28 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
         "full_check": as_text(verdict.get("full_check", "")),
         "next": as_text(verdict.get("next")),
     }
+
+
+def _get_main_figures(verdict: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the change of the user's metric, or else of the objective."""
+    return as_mapping(verdict.get("user_metric")) or verdict
+
+
+def _format_other_figures(verdict: Mapping[str, Any]) -> list[str]:
+    others = list(map(as_mapping, as_list(verdict.get("other_metrics"))))
+    if metric := as_mapping(verdict.get("user_metric")):
+        others = [{**as_mapping(metric.get("sampled")), "is_share": metric.get("is_share")}, verdict, *others]
+    return list(filter(None, map(format_change, others)))
+
+
+def _list_failures(verdict: Mapping[str, Any]) -> list[dict[str, str]]:
+    """Return the prompts on which the user's metric is lowest. Each is marked with its score."""
+    metric = as_mapping(verdict.get("user_metric"))
+    examples: list[dict[str, str]] = []
+    for failure in map(as_mapping, as_list(metric.get("failures"))):
+        mark = "fails" if metric.get("is_share") else f"scores {number(failure.get('score_after'))} in"
+        examples.append({**failure, "prompt": f"({mark} {as_text(metric.get('metric'))}) {failure.get('prompt')}"})
+    return examples
 
 
 def _choose_tone(result: str) -> str:
@@ -73,10 +96,11 @@ def _list_objective(verdict: Mapping[str, Any]) -> list[str]:
 
 
 def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
-    """Return lines for the judge, the first epoch, the comparison with length, and what the check could grade."""
+    """Return lines for the votes, the judge, the first epoch, the length rule, and what the check could grade."""
     baseline = as_mapping(verdict.get("length_baseline"))
     responses = as_mapping(verdict.get("responses"))
-    lines = [as_text(as_mapping(verdict[name]).get("text")) for name in ("judge", "learning") if verdict.get(name)]
+    sections = ("votes", "judge", "learning")
+    lines = [as_text(as_mapping(verdict[name]).get("text")) for name in sections if verdict.get(name)]
     if verdict.get("limit"):
         lines.append(as_text(verdict["limit"]))
     if (accuracy := finite(as_mapping(baseline.get("accuracy")).get("mean"))) is not None:
@@ -85,7 +109,8 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
             f'For comparison, "longer wins" has an accuracy of {longer:.2f}, and "shorter wins" {1 - longer:.2f}.'
         )
     ranks_better = verdict.get("result") == Result.IMPROVED and verdict.get("metric") in ("accuracy", "AUC")
-    if ranks_better and responses.get("changes") == [] and not verdict.get("judge"):
+    has_read_responses = any(verdict.get(name) for name in ("user_metric", "votes", "judge"))
+    if ranks_better and responses.get("changes") == [] and not has_read_responses:
         lines.append("The model ranks responses better, but no large change was found in those that it writes.")
     findings = list(map(as_mapping, as_list(responses.get("findings"))))
     ungraded = as_mapping(responses.get("ungraded"))
@@ -113,10 +138,13 @@ def _list_changes(verdict: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def _list_examples(verdict: Mapping[str, Any]) -> list[dict[str, str]]:
-    """Return shortened examples of the damage, or else of the first change on each kind of prompt."""
+    """Return shortened examples of the damage, or else of the first change on each kind of prompt.
+
+    The responses that fail the user's metric follow them.
+    """
     by_set = {as_text(change.get("responses")): change.get("example") for change in reversed(_list_changes(verdict))}
     examples = as_list(as_mapping(verdict.get("responses")).get("examples")) or list(reversed(by_set.values()))
-    return [_shorten_example(example) for example in examples]
+    return [_shorten_example(example) for example in [*examples, *_list_failures(verdict)]]
 
 
 def _shorten_example(example: object, limit: int = MAX_EXAMPLE_CHARACTERS) -> dict[str, str]:
@@ -135,6 +163,9 @@ def _format_figures(figures: Mapping[str, Any]) -> list[str]:
     values = [value for value in map(finite, stored) if value is not None]
     if len(values) < len(stored):
         return []
+    if figures.get("is_share"):
+        percentages = [100 * value for value in values]
+        return [*(f"{each:.0f}%" for each in percentages[:2]), *(f"{signed(each, 0)}%" for each in percentages[2:])]
     places = max(0, choose_decimals(values))
     return [*(number(value, places) for value in values[:2]), *(signed(value, places) for value in values[2:])]
 
@@ -150,14 +181,15 @@ def format_change(figures: Mapping[str, Any]) -> str:
 
 def format_headline(verdict: Mapping[str, Any]) -> str:
     result = as_text(verdict.get("result"))
-    change = format_change(verdict)
-    count = number(as_mapping(verdict.get("change")).get("n"))
+    main = _get_main_figures(verdict)
+    change = format_change(main)
+    count = number(as_mapping(main.get("change")).get("n"))
     return f"{result} ({change}; 95 % interval over {count} held-out prompts)" if change else result
 
 
 def format_details(verdict: Mapping[str, Any]) -> list[str]:
     """Return the lines that follow the headline, without the next command."""
-    lines = [format_change(as_mapping(figures)) for figures in as_list(verdict.get("other_metrics"))]
+    lines = _format_other_figures(verdict)
     lines += [as_text(verdict.get("cause") or ""), as_text(as_mapping(verdict.get("selection")).get("text", ""))]
     lines += [escape_control_characters(as_text(change.get("text"))) for change in _list_changes(verdict)]
     lines += _format_examples(_list_examples(verdict))
@@ -177,12 +209,14 @@ def _format_examples(examples: Sequence[Mapping[str, str]]) -> Iterator[str]:
 
 
 def format_brief_verdict(verdict: Mapping[str, Any], examples: Sequence[Row]) -> str:
-    """Format the result, its cause, its warnings and two examples. One of them shows the damage, if there is any."""
+    """Format the result, its cause, its warnings and two examples. They show damage or a failed metric, if any."""
     damaged = as_list(as_mapping(verdict.get("responses")).get("examples"))[:1]
-    shown = [_shorten_example(example, MAX_BRIEF_CHARACTERS) for example in [*damaged, *examples][:2]]
+    chosen = [*damaged, *_list_failures(verdict)[:1], *examples][:2]
+    shown = [_shorten_example(example, MAX_BRIEF_CHARACTERS) for example in chosen]
     lines = [
         f"verdict: {format_headline(verdict)}",
         as_text(verdict.get("cause") or ""),
+        as_text(as_mapping(verdict.get("votes")).get("text", "")),
         *_format_examples(shown),
         *(f"Warning: {text}" for text in as_list(verdict.get("warnings"))),
         f"Try next: {verdict.get('next')}",

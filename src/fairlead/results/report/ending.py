@@ -9,6 +9,7 @@ from pathlib import Path
 
 from fairlead.images.markers import hide_markers
 from fairlead.results.diagnostics import damage
+from fairlead.results.diagnostics.causes import format_agent_option
 from fairlead.results.diagnostics.changes import build_example
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.numbers import duration, number
@@ -224,7 +225,7 @@ def _format_next_commands(run: Run, line_width: int) -> Iterator[str]:
         option = "" if has_eval_data else " --pairs FILE"
         commands = [(f"fairlead evaluate {path}{option}", "measure its accuracy, and probe what it rewards")]
     else:
-        option = "" if has_eval_data else " --prompts FILE"
+        option = ("" if has_eval_data else " --prompts FILE") + format_agent_option(run)
         commands = [
             (f"fairlead chat {path}", "chat with the model"),
             (f"fairlead evaluate {path}{option}", "compare its responses with the starting model's"),

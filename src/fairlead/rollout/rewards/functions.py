@@ -24,6 +24,7 @@ from fairlead.rollout.rewards.rules import RULES, bind_rule_arguments, choose_pa
 from fairlead.rollout.rewards.settings import FunctionSource, ObjectSource, RuleSource
 from fairlead.rollout.rewards.signatures import (
     GROUND_TRUTH_COLUMNS,
+    SINGLE_ARGUMENTS,
     TRL_ARGUMENTS,
     VERL_ARGUMENTS,
     adapt_signature,
@@ -212,7 +213,8 @@ class FunctionScorer:
         if parameters is not None and not has_var_keyword(parameters):
             for key in (key for key in (*source.arguments, *source.columns) if key not in parameters):
                 raise ConfigError(f"the reward {name} takes no argument {key!r}", hint=suggest(key, parameters))
-        supplied = _SUPPLIED_ARGUMENTS + {"trl": TRL_ARGUMENTS, "verl": VERL_ARGUMENTS}.get(self._convention or "", ())
+        by_convention = {"trl": TRL_ARGUMENTS, "verl": VERL_ARGUMENTS, "single": SINGLE_ARGUMENTS}
+        supplied = _SUPPLIED_ARGUMENTS + by_convention.get(self._convention or "", ())
         required = [key for key in _list_required(parameters) if key not in (*source.arguments, *source.columns)]
         self.columns = [*(key for key in required if key not in supplied), *source.columns.values()]
         """The columns of the prompts that the function requires."""
@@ -262,7 +264,7 @@ class FunctionScorer:
 
     def _get_batch_size(self, num_samples: int) -> int:
         """Return the number of samples per call."""
-        if self._convention == "verl" and self._source.timeout is not None:
+        if self._convention in ("verl", "single") and self._source.timeout is not None:
             return 1
         return self._source.batch_size or max(1, -(-num_samples // max(1, self._source.workers)))
 

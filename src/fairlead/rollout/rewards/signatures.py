@@ -1,10 +1,10 @@
-"""Adapts reward functions written for TRL or verl to Fairlead's calling convention, without importing torch."""
+"""Adapts functions for TRL, for verl or for one response to Fairlead's calling convention, without importing torch."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from fairlead.utils import messages
@@ -14,6 +14,8 @@ Parameters = Mapping[str, inspect.Parameter]
 
 TRL_ARGUMENTS = ("prompts", "completions", "completion_ids", "trainer_state", "log_metric", "log_extra")
 VERL_ARGUMENTS = ("data_source", "solution_str", "ground_truth", "extra_info")
+SINGLE_ARGUMENTS = ("prompt", "response")
+BATCH_ARGUMENTS = ("samples", "prompts", "response_ids", "conversations", "reasonings", "final_answers", "episodes")
 GROUND_TRUTH_COLUMNS = ("ground_truth", "reward_model", "answer")
 """The columns that give a verl function its `ground_truth`. `reward_model` is a mapping with that key."""
 
@@ -31,7 +33,7 @@ def has_var_keyword(parameters: Parameters) -> bool:
 
 
 def find_convention(function: Function) -> str | None:
-    """Return "verl" for a function that takes ``solution_str``, and "trl" for one that takes TRL's completions."""
+    """Return "verl" if a function takes ``solution_str``, "trl" for TRL's completions, or "single" for a response."""
     parameters = get_parameters(function) or {}
     if "solution_str" in parameters:
         return "verl"
@@ -41,11 +43,13 @@ def find_convention(function: Function) -> str | None:
         return "trl"
     if "completion_ids" in parameters and "samples" not in parameters and "response_ids" not in parameters:
         return "trl"
+    if "response" in parameters and parameters.keys().isdisjoint(BATCH_ARGUMENTS):
+        return "single"
     return None
 
 
 def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = None) -> Function:
-    """Wrap a TRL or verl reward function, and return any other function unchanged.
+    """Wrap a function that has one of the conventions of `find_convention`, and return any other unchanged.
 
     The wrapper adds ``arguments`` to every call. Like the function, it may return an awaitable.
     """
@@ -61,6 +65,8 @@ def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = No
         return _wrap_verl(call, parameters)
     if convention == "trl":
         return _wrap_trl(call)
+    if convention == "single":
+        return _wrap_single(call)
     return function
 
 
@@ -139,17 +145,40 @@ def _wrap_verl(call: Callable[[Mapping[str, Any]], Any], parameters: Parameters)
         result = call(kwargs | {"solution_str": text, "ground_truth": find_ground_truth(row)})
         return _apply_when_ready(result, lambda value: value["score"] if isinstance(value, Mapping) else value)
 
-    async def gather(results: Sequence[Awaitable[Any]]) -> list[Any]:
-        return list(await asyncio.gather(*results))
-
     def score(unstripped_outputs: Sequence[str], **columns: Any) -> Any:
         rows = [_select_row(columns, index) for index in range(len(unstripped_outputs))]
-        results = list(map(score_one, unstripped_outputs, rows))
-        if any(inspect.isawaitable(result) for result in results):
-            return gather(results)
-        return results
+        return _collect(list(map(score_one, unstripped_outputs, rows)))
 
     return score
+
+
+def _wrap_single(call: Callable[[Mapping[str, Any]], Any]) -> Function:
+    """Call the function once per response, with the last message of its prompt and the reply without reasoning."""
+
+    def score(
+        conversations: Sequence[Any],
+        final_answers: Sequence[str],
+        samples: Any,
+        prompts: Any,
+        outputs: Any,
+        **columns: Any,
+    ) -> Any:
+        results: list[Any] = []
+        for index, (prompt, response) in enumerate(zip(conversations, final_answers, strict=True)):
+            text = prompt if isinstance(prompt, str) else prompt[-1]["content"]
+            results.append(call(_select_row(columns, index) | {"prompt": text, "response": response}))
+        return _collect(results)
+
+    return score
+
+
+def _collect(results: list[Any]) -> Any:
+    """Return the results of one call per response, or an awaitable for them if the function is asynchronous."""
+
+    async def gather() -> list[Any]:
+        return list(await asyncio.gather(*results))
+
+    return gather() if any(map(inspect.isawaitable, results)) else results
 
 
 def _select_row(columns: Mapping[str, Any], index: int) -> dict[str, Any]:

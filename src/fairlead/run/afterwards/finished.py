@@ -11,23 +11,33 @@ from typing import TYPE_CHECKING, Any, Literal
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline import reference
-from fairlead.errors import RunError
+from fairlead.errors import ConfigError, RunError
 from fairlead.models.precision import use_matmul_precision
 from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.selection import Candidate
+from fairlead.results.diagnostics.user_metric import read_record
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.moved import update_moved_paths
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.afterwards.fork import enter_project, get_location
-from fairlead.run.arguments import read_arguments
+from fairlead.run.afterwards.revision import keep_findings, store_verdict
+from fairlead.run.arguments import read_arguments, read_settings
 from fairlead.run.ending.judging import VerdictWriter
+from fairlead.run.ending.metric import HeldoutMetric
+from fairlead.run.ending.save import JudgedModel, save_measurements
 from fairlead.run.ending.selector import SavedWeights, compare_weights, get_overoptimisation
 from fairlead.run.inputs.command import describe_follow_up
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.inputs.in_memory import fingerprint_rows
 from fairlead.run.loading.build import assemble
 from fairlead.run.loading.handover import release
-from fairlead.run.loading.manifest import fingerprint_inputs, get_revisions, require_objects, require_same_inputs
+from fairlead.run.loading.manifest import (
+    fingerprint_inputs,
+    get_revisions,
+    list_edits,
+    require_objects,
+    require_same_inputs,
+)
 from fairlead.run.loop.evaluation import Evaluate, build_evaluation
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
@@ -55,6 +65,10 @@ class FinishedRun:
     candidates: Candidates
     evaluate: Evaluate
     summary: Mapping[str, Any]
+    inputs: PythonInputs
+    has_edited_code: bool
+    has_new_metric: bool
+    """Whether the command names a `train.metric`. Otherwise the stored scores of the saved model still hold."""
 
     @property
     def verdict(self) -> Verdict:
@@ -75,31 +89,62 @@ class FinishedRun:
         directory = RunDirectory(stage.folder)
         monitor = OveroptimisationMonitor(directory, stage, messages.record)
         monitor.update()
-        evidence = RunEvidence(stage, self.candidates, self.evaluate, check)
+        evidence = RunEvidence(stage, self.candidates, self.evaluate, check, has_edited_code=self.has_edited_code)
+
+        # The metric is opened first, so that a mistake in it costs no time.
+        stored = None if self.has_new_metric else stage.ranks.broadcast(lambda: read_record(stage.folder))
+        records = {} if stored is None else {self.saved: stored}
+        metric = None
+        if stage.recipe.train.metric is not None and (stored is None or alternatives):
+            metric = HeldoutMetric(stage, self.inputs, self.candidates.use)
+            if stored is None:
+                records[self.saved] = metric.compare(self.saved)
 
         saved = SavedWeights(self.saved, is_requested=self.saved.step != self.summary["steps"])
         overoptimisation = get_overoptimisation(monitor)
         decision = compare_weights(stage, saved, alternatives, evidence, overoptimisation, is_checked=bool(check))
-        return decision.selection.candidate, VerdictWriter(directory, evidence, decision)
+        selected = decision.selection.candidate
+        if metric is not None and selected not in records:
+            records[selected] = metric.compare(selected)
+        return selected, VerdictWriter(directory, evidence, decision, records)
 
-    def replace_verdict(self, verdict: Verdict) -> None:
-        verdict.actions = self.verdict.actions
+    def replace_verdict(self, judged: JudgedModel) -> None:
+        """Store a new verdict on the saved weights, without losing what only the earlier one has found."""
         if self.stage.ranks.is_main_process:
-            RunDirectory(self.stage.folder).write_json("summary.json", {**self.summary, "verdict": verdict.as_dict()})
+            save_measurements(RunDirectory(self.stage.folder), judged)
+            store_verdict(self.stage.folder, keep_findings(self.verdict, judged.verdict))
+
+
+def read_tests(directory: RunDirectory, settings: Mapping[str, Any] | Sequence[str]) -> dict[str, Any]:
+    """Return the metric and the judge that a command on a finished run sets, by their names in the section `train`."""
+    values = read_settings(settings)
+    if unknown := sorted(values.keys() - {"train.metric", "train.judge"}):
+        raise ConfigError(
+            f"{unknown[0]} cannot be changed after {directory.path} has finished",
+            hint="only train.metric and train.judge can; `fairlead fork` continues a run with other settings",
+        )
+    return {key.removeprefix("train."): value for key, value in values.items()}
 
 
 @contextmanager
 def open_finished(
     verb: Literal["check", "salvage"],
     directory: RunDirectory,
+    tests: Mapping[str, Any],
     sources: Mapping[str, Any],
     reward: RewardLike | None,
     reward_tokenizer: PreTrainedTokenizerBase | None,
     episodes: Mapping[str, Any],
 ) -> Iterator[FinishedRun]:
-    """Load and lock a run for the command ``verb``. The other arguments are the Python objects that it was given."""
+    """Load and lock a run for the command ``verb``, with the ``tests`` of `read_tests`.
+
+    The other arguments are the Python objects that it was given.
+    """
     update_moved_paths(directory)
     stored = directory.read_recipe()
+    if (record := read_record(directory.path)) is not None:  # An earlier check may have named it.
+        stored["train"]["metric"] = record["source"]
+    stored["train"] |= tests
     object_names = [name for name, value in {**sources, "reward": reward}.items() if value is not None]
     object_names += [name for name, value in episodes.items() if value]
 
@@ -111,7 +156,7 @@ def open_finished(
             raise RunError(error.message, hint=f"in Python, call {describe_follow_up(verb, directory)}") from error
 
         resolved, inputs = read_arguments(stored, {}, sources, reward, reward_tokenizer, (), episodes)
-        with _load(directory, resolved.recipe, inputs) as run:
+        with _load(directory, resolved.recipe, inputs, has_new_metric="metric" in tests) as run:
             yield run
 
 
@@ -125,7 +170,9 @@ def _read_final_summary(directory: RunDirectory) -> dict[str, Any]:
 
 
 @contextmanager
-def _load(directory: RunDirectory, recipe: Recipe, inputs: PythonInputs) -> Iterator[FinishedRun]:
+def _load(
+    directory: RunDirectory, recipe: Recipe, inputs: PythonInputs, *, has_new_metric: bool
+) -> Iterator[FinishedRun]:
     algorithm = find(recipe.algorithm)
     manifest = directory.read_manifest()
     with (
@@ -151,7 +198,8 @@ def _load(directory: RunDirectory, recipe: Recipe, inputs: PythonInputs) -> Iter
             with use_matmul_precision(choose_precision(stage, manifest)), stage.toolbox or nullcontext():
                 evaluate = build_evaluation(algorithm, stage, inputs)
                 with _open_candidates(stage, summary) as candidates:
-                    run = FinishedRun(stage, candidates, evaluate, summary)
+                    has_edited_code = bool(list_edits(manifest, hashes))
+                    run = FinishedRun(stage, candidates, evaluate, summary, inputs, has_edited_code, has_new_metric)
                     _require_saved_weights(run)
                     yield run
         finally:

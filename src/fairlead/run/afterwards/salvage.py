@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from fairlead.results.diagnostics.outcome import SavedModel, Verdict
+from fairlead.results.diagnostics.outcome import SavedModel, read_verdict
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import RewardLike
-from fairlead.run.afterwards.finished import FinishedRun, open_finished
+from fairlead.run.afterwards.finished import FinishedRun, open_finished, read_tests
 from fairlead.run.arguments import AgentFunction, EnvironmentFactory
-from fairlead.run.ending.save import save_as_run
+from fairlead.run.ending.save import JudgedModel, save_as_run
 from fairlead.run.ending.selector import list_earlier, list_weaker
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
 from fairlead.training.checkpoint import list_kept_steps
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 def salvage(
     run: str | Path,
+    settings: Mapping[str, Any] | Sequence[str] = (),
     *,
     model: torch.nn.Module | None = None,
     tokenizer: PreTrainedTokenizerBase | None = None,
@@ -41,7 +42,8 @@ def salvage(
         best = fairlead.salvage("runs/dpo")
 
     It tries the kept checkpoints, and then 75, 50 and 25 % of the whole update. The run's `model/` stays as it is, and
-    its verdict says what was found. Returns the folder of the new model, or None if there is no better one.
+    its verdict says what was found. Returns the folder of the new model, or None if there is no better one. A
+    model that an earlier search has saved is never replaced. `settings` may name a `train.metric` or a `train.judge`.
 
     The other arguments are the Python objects that `train` was given, if any. `model` must have its starting weights.
 
@@ -49,30 +51,42 @@ def salvage(
         FairleadError: if the run has not finished, has nothing to compare, or its inputs have changed.
     """
     directory = RunDirectory.open(read_run(Path(run)).trained_in)
+    earlier = read_verdict(directory.path)
+    if (earlier.kept or earlier.recommends_best) and RunDirectory(directory.best).summary.is_file():
+        return directory.best
+
+    tests = read_tests(directory, settings)
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
     episodes = {"tools": tools, "environment_factory": environment_factory, "agent": agent}
-    with open_finished("salvage", directory, sources, reward, reward_tokenizer, episodes) as finished:
-        verdict, is_found = _select_and_save(finished)
-        finished.replace_verdict(verdict)
-        finished.candidates.remove()
+    with open_finished("salvage", directory, tests, sources, reward, reward_tokenizer, episodes) as finished:
+        judged, is_found = _select_and_save(finished)
+        finished.replace_verdict(judged)
+        if is_found:
+            finished.candidates.remove()
     return directory.best if is_found else None
 
 
-def _select_and_save(run: FinishedRun) -> tuple[Verdict, bool]:
+def _select_and_save(run: FinishedRun) -> tuple[JudgedModel, bool]:
     """Return the new verdict on the run's own model, and whether a better one was saved."""
     stage = run.stage
     directory = RunDirectory(stage.folder)
-    check = ResponseCheck(stage, run.candidates.use) if can_check_responses(stage) else None
+
+    # The search reads as many responses as the check that has led to the verdict.
+    responses = run.verdict.responses
+    check = None
+    if responses is not None or can_check_responses(stage):
+        is_full = bool(responses and responses.coverage and responses.coverage.is_full)
+        check = ResponseCheck(stage, run.candidates.use, is_full=is_full)
 
     checkpoint_steps = stage.ranks.broadcast(lambda: list_kept_steps(directory.checkpoints))
     alternatives = [*list_earlier(run.saved, run.candidates, checkpoint_steps), *list_weaker(run.saved)]
     selected, verdicts = run.compare(alternatives, check)
     if selected == run.saved:
-        return verdicts.judge_saved(best=None).verdict, False
+        return verdicts.judge_saved(best=None), False
 
     best = verdicts.judge(selected, directory.best)
     text = f"The saved model is that of {selected.describe()}."
     best.verdict.selection = SavedModel(selected.step, selected.scale, text)
     with run.candidates.use(selected):
         save_as_run(directory, directory.best, stage, best)
-    return verdicts.judge_saved(best).verdict, True
+    return verdicts.judge_saved(best), True

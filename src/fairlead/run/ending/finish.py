@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import save_preferred
-from fairlead.errors import Interrupted, describe_error
+from fairlead.errors import Interrupted, TrainingError, describe_error
 from fairlead.results.diagnostics.actions import list_announced_actions
 from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import Candidate, Selection
+from fairlead.results.diagnostics.user_metric import MetricRecord
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.ending.judging import VerdictWriter
+from fairlead.run.ending.metric import HeldoutMetric
 from fairlead.run.ending.save import save_judgement, write_model
 from fairlead.run.ending.selector import Decision, ModelSelector, SavedWeights, compare_weights
 from fairlead.run.inputs.command import describe_follow_up
+from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.loop.evaluation import Evaluate
 from fairlead.run.loop.signals import stop_signals
 from fairlead.run.monitoring.candidates import Candidates
@@ -33,6 +36,7 @@ class Ending:
         candidates: Candidates,
         selector: ModelSelector,
         evaluate: Evaluate,
+        inputs: PythonInputs,
     ) -> None:
         """Call this before a checkpoint is loaded, because it stores the starting weights."""
         self._stage = stage
@@ -43,6 +47,7 @@ class Ending:
         self._directory = RunDirectory(stage.folder)
 
         self._check: ResponseCheck | None = None
+        self._records: dict[Candidate, MetricRecord] = {}
         self._warnings: list[str] = []
         if can_check_responses(stage):
             try:
@@ -50,6 +55,16 @@ class Ending:
                 self._check = ResponseCheck(stage, candidates.use)
             except Exception as error:
                 self._warn_of_skipped_check(describe_error(error))
+
+        self._metric = None if stage.recipe.train.metric is None else HeldoutMetric(stage, inputs, candidates.use)
+        self._edited: list[str] = stage.ranks.broadcast(lambda: self._directory.read_manifest().get("edited", []))
+
+    def measure_start(self) -> None:
+        """Do what needs the starting weights. A mistake in `train.metric` raises its error here, before step 1."""
+        if self._metric is not None or self._edited:
+            self._candidates.save_start()
+        if self._metric is not None:
+            self._metric.score_start()
 
     def save_model(self) -> Row:
         """Save `model/`, and return the verdict on it in its stored form."""
@@ -60,16 +75,20 @@ class Ending:
         with stop_signals(self._checkpointer, messages.log):
             self._save_weights(saved.candidate)
 
-        evidence = RunEvidence(stage, self._candidates, self._evaluate, self._check)
+        evidence = RunEvidence(stage, self._candidates, self._evaluate, self._check, has_edited_code=bool(self._edited))
         decision = self._check_weights(saved, evidence)
         if decision is None:
             decision = Decision(saved, Selection(saved.candidate, "", {}), self._selector.overoptimisation)
+        if self._edited:
+            self._warnings.append(
+                f"{', '.join(self._edited)} was edited during the run. The verdict uses the new code."
+            )
         judge = self._check.judge if self._check else None
         if judge is not None and judge.failure:
             self._warnings.append(f"train.judge failed, so some or all content was not checked: {judge.failure}")
 
         with stop_signals(self._checkpointer, messages.log):
-            model = VerdictWriter(self._directory, evidence, decision).judge_saved(best=None)
+            model = VerdictWriter(self._directory, evidence, decision, self._records).judge_saved(best=None)
             model.verdict.warnings += self._warnings
             model.verdict.actions = list_announced_actions(stage.folder)
             self._add_commands(model.verdict)
@@ -108,6 +127,7 @@ class Ending:
             if is_checked and "SIGINT" in ranks.gather(self._checkpointer.stop_reason):
                 self._warn_of_skipped_check("the check was interrupted")
                 return None
+            self._apply_metric(saved.candidate)
             return compare_weights(stage, saved, (), evidence, self._selector.overoptimisation, is_checked=is_checked)
         except (KeyboardInterrupt, Interrupted):
             if ranks.size > 1:  # The other ranks may have been stopped at any other collective.
@@ -121,6 +141,15 @@ class Ending:
         self._checkpointer.save_once(stage.step())
         self._candidates.load(Candidate(stage.step()))
         return None
+
+    def _apply_metric(self, candidate: Candidate) -> None:
+        """A metric that fails on the trained model's responses must not cost the check for damage."""
+        if self._metric is None:
+            return
+        try:
+            self._records[candidate] = self._metric.compare(candidate)
+        except TrainingError as error:
+            self._warnings.append(error.message)
 
     def _warn_of_skipped_check(self, reason: str) -> None:
         self._warnings.append("the responses were not checked for damage, so read some before you use the model.")

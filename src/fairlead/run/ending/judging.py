@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from fairlead.results.diagnostics.learning import read_learning
 from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.diagnostics.selection import START, Candidate
+from fairlead.results.diagnostics.user_metric import MetricRecord, summarise_metric
 from fairlead.results.diagnostics.verdict import judge_model, mark_overoptimised
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.ending.save import JudgedModel
@@ -21,7 +23,15 @@ from fairlead.utils import system
 class VerdictWriter:
     """Explains a decision from the evidence that has been gathered for it. It measures and saves nothing."""
 
-    def __init__(self, directory: RunDirectory, evidence: RunEvidence, decision: Decision) -> None:
+    def __init__(
+        self,
+        directory: RunDirectory,
+        evidence: RunEvidence,
+        decision: Decision,
+        records: Mapping[Candidate, MetricRecord],
+    ) -> None:
+        """``records`` has the scores of `train.metric`."""
+        self._records = records
         self._directory = directory
         self._evidence = evidence
         self._decision = decision
@@ -35,8 +45,8 @@ class VerdictWriter:
         saved = self._decision.saved
 
         # Weights that were chosen for their held-out score look better on those examples than they are.
-        before = evidence.rows.get(START)
-        after = evidence.rows.get(candidate)
+        before = evidence.get_row(START)
+        after = evidence.get_row(candidate)
         if selection.reason == "past its peak" and candidate == selection.candidate:
             before = take_half(before, half=1)  # The selection has read half 0 of the prompts.
             after = take_half(after, half=1)
@@ -45,12 +55,18 @@ class VerdictWriter:
             num_tried = max(1, len(evidence.rows) - 1)
 
         check = selection.checks.get(candidate)
-        verdict = judge_model(self._run, before, after, check, num_tried=num_tried, learning=self._learning)
+        record = self._records.get(candidate)
+        metric = summarise_metric(record, num_tried)
+        verdict = judge_model(
+            self._run, before, after, check, num_tried=num_tried, learning=self._learning, metric=metric
+        )
         if verdict.result is Result.IMPROVED and path != self._directory.path:
             verdict.next = f"fairlead chat {system.quote(str(path))}"
         if candidate.scale < 1:
             verdict.scale = candidate.scale
-        return JudgedModel(candidate, verdict, check, evidence.metrics.get(candidate), evidence.rows.get(candidate))
+        return JudgedModel(
+            candidate, verdict, check, evidence.metrics.get(candidate), evidence.rows.get(candidate), record
+        )
 
     def judge_saved(self, best: JudgedModel | None) -> JudgedModel:
         """Judge the weights in `model/`, and say what to use instead. ``best`` is another model that is in `best/`."""

@@ -17,7 +17,7 @@ from fairlead.algorithms.shared.preferred import has_reasoning
 from fairlead.errors import RunError, describe_error
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
-from fairlead.results.diagnostics import damage
+from fairlead.results.diagnostics import damage, user_metric
 from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.diagnostics.selection import Candidate, Check
@@ -37,6 +37,7 @@ class JudgedModel:
     metrics: Mapping[str, float] | None = None
     """The metrics of its evaluation, if the run's logs lack them."""
     heldout: Row | None = None
+    metric: user_metric.MetricRecord | None = None
 
 
 def write_model(directory: RunDirectory, stage: RunContext) -> None:
@@ -48,10 +49,18 @@ def write_model(directory: RunDirectory, stage: RunContext) -> None:
 
 def save_judgement(directory: RunDirectory, model: JudgedModel) -> None:
     """Store the measured responses of the saved model, and add the verdict to its card."""
-    (directory.path / damage.FILE_NAME).unlink(missing_ok=True)
+    for name in (damage.FILE_NAME, user_metric.FILE_NAME):
+        (directory.path / name).unlink(missing_ok=True)
+    save_measurements(directory, model)
+    write_card(directory.model, directory.path, verdict=model.verdict)
+
+
+def save_measurements(directory: RunDirectory, model: JudgedModel) -> None:
+    """Store the responses that were measured. A file for which there are none stays as it is."""
     if model.check is not None:
         directory.write_json(damage.FILE_NAME, model.check.record)
-    write_card(directory.model, directory.path, verdict=model.verdict)
+    if model.metric is not None:
+        directory.write_json(user_metric.FILE_NAME, model.metric)
 
 
 def save_as_run(directory: RunDirectory, path: Path, stage: RunContext, model: JudgedModel) -> None:

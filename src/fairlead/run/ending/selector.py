@@ -10,7 +10,7 @@ from statistics import fmean
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.runs import Run, read_run
-from fairlead.results.diagnostics.selection import SCALES, Candidate, Evidence, Selection, select
+from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Evidence, Selection, select
 from fairlead.run.interventions.applied import Interventions
 from fairlead.run.interventions.base import Action
 from fairlead.run.interventions.evidence import CheckpointEvidence
@@ -117,6 +117,9 @@ def compare_weights(
 ) -> Decision:
     """Check the saved weights, and select one of the ``alternatives`` if something is wrong with them."""
     weights = saved.candidate
+    for candidate in (START, weights):  # This repeats an evaluation only if it is outdated.
+        evidence.evaluate(candidate)
+
     earlier = [each for each in alternatives if each.scale == 1]
     weaker = [each for each in alternatives if each.scale < 1]
     peaks = stage.ranks.broadcast(lambda: find_peaks(read_run(stage.folder), [*earlier, weights]))

@@ -111,7 +111,7 @@ def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> Python
         inputs,
         audits_labels=manifest.get("audits_labels", True),
         divides_conversations=manifest.get("divides_conversations", False),
-        heldout_hashes=manifest.get("heldout_prompts"),
+        heldout_hashes=manifest.get("heldout_prompts", inputs.heldout_hashes),
     )
 
 

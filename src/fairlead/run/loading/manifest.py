@@ -31,7 +31,13 @@ from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.results.tracking.upgrade import LOADER_VERSION
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.inputs.data import PythonInputs
-from fairlead.run.settings.input_hashes import Entry, identify_input, identify_named_inputs, list_changed_inputs
+from fairlead.run.settings.input_hashes import (
+    Entry,
+    identify_input,
+    identify_named_inputs,
+    list_changed_inputs,
+    list_edited_functions,
+)
 from fairlead.training.budget import TokenBudget
 from fairlead.types import Algorithm, Progress
 from fairlead.utils import devices
@@ -122,6 +128,11 @@ def require_objects(directory: RunDirectory, available: Collection[str] = ()) ->
         )
 
 
+def list_edits(manifest: Mapping[str, Any], inputs: Mapping[str, Entry]) -> list[str]:
+    """Return the functions whose code has changed at any time since the run began."""
+    return sorted({*manifest.get("edited", ()), *list_edited_functions(manifest.get("inputs", {}), inputs)})
+
+
 def format_now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
 
@@ -166,6 +177,7 @@ def write_manifest(
                 "matmul_precision": torch.get_float32_matmul_precision(),
             },
             "inputs": inputs,
+            **({"edited": edited} if (edited := list_edits(previous, inputs)) else {}),
             "data": stage.counts,
             "template": stage.renderer.template,
             "context_length": stage.context_length,

@@ -17,7 +17,7 @@ from fairlead.results.diagnostics.statistics import correctness
 from fairlead.results.tracking.results import get_run_folder
 from fairlead.rollout.pairwise_judge import Contest, Judge, as_text
 from fairlead.rollout.rewards import open_reward, sources
-from fairlead.rollout.rewards.settings import model_paths
+from fairlead.rollout.rewards.settings import RewardLike, model_paths
 from fairlead.types import Prompt, Reward, Rollout
 from fairlead.utils.devices import is_out_of_memory, release_memory, release_optional_memory
 
@@ -37,14 +37,18 @@ def create_pairwise_judge(recipe: Recipe) -> Judge | None:
             raise ConfigError(f"train.judge has the unknown key {unknown[0]!r}", hint=f"use {', '.join(JUDGE_KEYS)}")
         return Judge(source["judge"], model=source.get("model"), rubric=source.get("rubric"))
 
-    trained = recipe.common.reward
+    refuse_trained_reward("train.judge", source, recipe.common.reward)
+    return None
+
+
+def refuse_trained_reward(setting: str, source: RewardLike | None, trained: RewardLike | None) -> None:
+    """Raise ConfigError if the reward that should test a run is one that it optimises."""
     folders = [{get_run_folder(Path(path)).resolve() for path in model_paths(each)} for each in (source, trained)]
     if folders[0] & folders[1] or any(each in sources(trained) for each in sources(source)):
         raise ConfigError(
-            f"train.judge={source} is a reward that the run optimises, so it would only confirm itself",
-            hint="name an LLM judge, or a reward model that was trained on other data",
+            f"{setting}={source} is a reward that the run optimises, so it would only confirm itself",
+            hint="remove it, or name a function, an LLM judge or a reward model that the run does not train on",
         )
-    return None
 
 
 def check_reward(stage: RunContext) -> None:

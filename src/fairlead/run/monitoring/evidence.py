@@ -25,7 +25,10 @@ class RunEvidence:
         candidates: Candidates,
         evaluate: Callable[[], dict[str, float]],
         check: ResponseCheck | None,
+        *,
+        has_edited_code: bool = False,
     ) -> None:
+        """With ``has_edited_code``, the logged evaluations may be those of another reward function or agent."""
         self._stage = stage
         self._candidates = candidates
         self._evaluate = evaluate
@@ -36,8 +39,15 @@ class RunEvidence:
         self.metrics: dict[Candidate, dict[str, float]] = {}
         """The metrics of the evaluations that the run's logs lack."""
         limit = stage.position.raised_limit
-        self._outdated = {candidate for candidate, row in self.rows.items() if row.get("raised_limit") != limit}
-        """The candidates that were evaluated with a lower length limit, which would count against them."""
+        self._outdated = {
+            candidate for candidate, row in self.rows.items() if has_edited_code or row.get("raised_limit") != limit
+        }
+        """The candidates that were evaluated with other code or a lower length limit, and so cannot be compared."""
+
+    def get_row(self, candidate: Candidate) -> Row | None:
+        """Return an evaluation without repeating it. An outdated one has a setup of its own, so it equals no other."""
+        row = self.rows.get(candidate)
+        return row | {"setup": candidate.describe()} if row and candidate in self._outdated else row
 
     def evaluate(self, candidate: Candidate) -> Row | None:
         if (candidate in self.rows and candidate not in self._outdated) or START not in self.rows:

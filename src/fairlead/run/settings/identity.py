@@ -33,6 +33,7 @@ FREE_SETTINGS = (
     "tracking.report_to",
     "train.keep_checkpoints",
     "train.log_every",
+    "train.metric",
     "train.num_samples",
     "train.sample_every",
     "train.save_every",
@@ -51,7 +52,7 @@ class Change(NamedTuple):
 
 
 def is_free(key: str) -> bool:
-    return key in FREE_SETTINGS or key.partition(".")[2] in FREE_ALGORITHM_SETTINGS
+    return any(is_within(key, free) for free in FREE_SETTINGS) or key.partition(".")[2] in FREE_ALGORITHM_SETTINGS
 
 
 def drop_free_settings(settings: Mapping[str, Any]) -> dict[str, Any]:

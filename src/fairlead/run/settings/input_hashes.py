@@ -40,6 +40,7 @@ INPUTS = (
 )
 """Settings that name files, folders or functions. A name matches any part of a dotted key."""
 _OTHER_INPUTS = ("algorithm", "clean", "discard", "teacher", "tools", "environment_factory", "agent", "contamination")
+_NOT_INPUTS = ("run.", "data.cache", "data.image_folder", "train.metric")
 _FUNCTION = re.compile(r"(.+\.py|[\w.]+):([\w.]+)")
 
 BUILTIN_REWARD_HASHES = {
@@ -152,7 +153,7 @@ def identify_named_inputs(settings: Mapping[str, Any], known: Iterable[str] = ()
     seen = set(known)
     entries: dict[str, Entry] = {}
     for key, name in iter_texts(settings):
-        is_excluded = key.startswith(("run.", "data.cache", "data.image_folder")) or "arguments" in key.split(".")
+        is_excluded = key.startswith(_NOT_INPUTS) or "arguments" in key.split(".")
         if name not in seen and not is_excluded and may_name_input(key, name) and (entry := identify_input(name)):
             entries[f"{key}: {name}"] = entry
             seen.add(name)

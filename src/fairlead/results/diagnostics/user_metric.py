@@ -1,0 +1,98 @@
+"""Summarises the scores that `train.metric` has given to the held-out responses of a model and of its start."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypedDict, cast
+
+from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
+from fairlead.results.diagnostics.heldout import PairedChange, compare_column, decide
+from fairlead.results.diagnostics.outcome import MetricChange, UserMetric
+from fairlead.results.diagnostics.statistics import ALPHA
+from fairlead.results.tracking import RunDirectory
+
+FILE_NAME = "metric.json"
+NUM_FAILURES = 3
+"""The number of low-scoring responses that a verdict shows."""
+
+
+class ScoredPair(TypedDict):
+    """The responses of the starting model and of the trained one to a held-out prompt."""
+
+    prompt_hash: str
+    prompt: str
+    decoding: str
+    before: str
+    after: str
+    score_before: float
+    score_after: float
+
+
+class MetricRecord(TypedDict):
+    """The content of metric.json."""
+
+    name: str
+    source: Any
+    """The value of `train.metric`."""
+    pairs: list[ScoredPair]
+
+
+def read_record(run: Path) -> MetricRecord | None:
+    return cast(MetricRecord, RunDirectory(run).read_json(FILE_NAME)) if (run / FILE_NAME).is_file() else None
+
+
+def join_records(first: MetricRecord | None, last: MetricRecord | None) -> MetricRecord | None:
+    """Compare the model of the last run of a chain with the start of the first, on the prompts that both held out."""
+    if first is None or last is None or first["source"] != last["source"]:
+        return None
+
+    starts = {(pair["prompt_hash"], pair["decoding"]): pair for pair in first["pairs"]}
+    pairs: list[ScoredPair] = []
+    for pair in last["pairs"]:
+        if (start := starts.get((pair["prompt_hash"], pair["decoding"]))) is not None:
+            pairs.append({**pair, "before": start["before"], "score_before": start["score_before"]})
+    return {**last, "pairs": pairs}
+
+
+def is_pass_or_fail(record: MetricRecord) -> bool:
+    return all({pair["score_before"], pair["score_after"]} <= {0, 1} for pair in record["pairs"])
+
+
+def summarise_metric(record: MetricRecord | None, num_tried: int = 1) -> UserMetric | None:
+    """Return the result on the greedy responses, which a user can reproduce, or None if none was scored.
+
+    If the model was chosen from ``num_tried`` on these prompts, Bonferroni's correction widens the interval.
+    """
+    if record is None:
+        return None
+    greedy, sampled = ([pair for pair in record["pairs"] if pair["decoding"] == name] for name in (GREEDY, SAMPLED))
+    if not greedy:
+        return None
+
+    name = record["name"]
+    main = _compare(greedy, ALPHA / num_tried)
+    other = _compare(sampled, ALPHA) if sampled else None
+
+    is_share = is_pass_or_fail(record)
+    best_score = 1 if is_share else max(pair["score_after"] for pair in greedy)
+    failing = sorted(
+        (pair for pair in greedy if pair["score_after"] < best_score), key=lambda pair: pair["score_after"]
+    )
+    return UserMetric(
+        metric=name,
+        before=main.before,
+        after=main.after,
+        change=main.change,
+        result=decide(main),
+        is_share=is_share,
+        sampled=other and MetricChange(f"{name} of sampled responses", other.before, other.after, other.change),
+        failures=[dict(pair) for pair in failing[:NUM_FAILURES]],
+    )
+
+
+def _compare(pairs: Sequence[ScoredPair], alpha: float) -> PairedChange:
+    prompts = [pair["prompt_hash"] for pair in pairs]
+    first = {"values": [pair["score_before"] for pair in pairs]}
+    last = {"values": [pair["score_after"] for pair in pairs], "prompts": prompts}
+    return compare_column(first, last, "values", "reward", alpha=alpha)
