@@ -7,7 +7,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
+from fairlead.data.heldout import prompt_key
 from fairlead.data.lazy import select
+from fairlead.data.variants import find_first_rows, identify_prompts
 from fairlead.types import Record, Text
 
 MAX_BRANCHES = 4
@@ -15,10 +20,21 @@ MAX_BRANCH_SHARE = 0.1
 """An opening that more conversations continue than both limits allow, such as "Hi", does not make them one."""
 
 
-def find_openers(records: Sequence[Any]) -> Sequence[Any]:
-    """Return the first record of each one's conversation: that with the shortest prompt which begins its own."""
+def find_openers(records: Sequence[Any], *, joins_variants: bool = True) -> Sequence[Any]:
+    """Return the first record of each one's conversation: that with the shortest prompt which begins its own.
+
+    With ``joins_variants``, prompts that differ only in spacing, case or punctuation have the same opener.
+    """
+    openers = _list_openers(records)
+    if joins_variants:
+        first_variants = find_first_rows(identify_prompts(map(prompt_key, records)))
+        openers = first_variants[openers[first_variants]]
+    return select(records, openers.astype(np.int32))
+
+
+def _list_openers(records: Sequence[Any]) -> NDArray[np.intp]:
     if not any(len(_hash_beginnings(record)) > 1 for record in records):
-        return records
+        return np.arange(len(records))
 
     beginnings = [_hash_beginnings(record) for record in records]
     row_by_prompt = {hashes[-1]: row for row, hashes in enumerate(beginnings) if hashes}
@@ -31,7 +47,7 @@ def find_openers(records: Sequence[Any]) -> Sequence[Any]:
     for row, hashes in enumerate(beginnings):
         earlier = (row_by_prompt[each] for each in hashes if each in row_by_prompt and num_branches[each] <= limit)
         openers.append(next(earlier, row))
-    return select(records, openers)
+    return np.array(openers, np.intp)
 
 
 def _hash_beginnings(record: Record) -> Sequence[int]:

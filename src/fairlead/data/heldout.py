@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
@@ -10,27 +11,38 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fairlead.data.history import History
 from fairlead.data.lazy import select
 from fairlead.data.sources import Counts
 from fairlead.data.splits import keyed_hash
+from fairlead.data.variants import identify_prompts
 from fairlead.errors import DataError
-from fairlead.types import Labelled, Preference, Record, Text
+from fairlead.types import Labelled, Preference, Prompt, Record, Text
 
 
 def split_records(
-    records: Sequence[Any], fraction: float, seed: int, openers: Sequence[Any] | None = None
+    records: Sequence[Any],
+    fraction: float,
+    seed: int,
+    openers: Sequence[Any] | None = None,
+    history: History | None = None,
 ) -> tuple[Sequence[Any], Sequence[Any]]:
     """Return the training records and the held-out records. Records with the same prompt are always in the same set.
 
     If ``fraction`` is positive, at least one prompt is held out. A record that `data.weights` repeats is held out
     only once. The hash key differs from that of `fairlead prepare`; otherwise all records of one prepared split
     would end up in the same set here. With the ``openers`` of `find_openers`, whole conversations are held out.
+    The prompts in the ``history`` of the starting model stay on their side.
     """
     openers = records if openers is None else openers
-    is_heldout = _draw_uniforms(map(prompt_key, openers), seed) >= 1 - fraction
+    uniforms = _draw_uniforms(map(prompt_key, openers), seed)
+    is_heldout = uniforms >= 1 - fraction
     if fraction and not is_heldout.any() and len(keys := {prompt_key(record) for record in openers}) > 1:
         last = max(keys, key=lambda key: keyed_hash(seed, "held-out", key))
         is_heldout = np.array([prompt_key(record) == last for record in openers])
+    if history and fraction:
+        is_heldout = history.adjust_split(is_heldout, identify_prompts(map(prompt_key, records)), groups=uniforms)
+
     training, heldout = _separate(records, is_heldout)
     if not training or (fraction and not heldout):
         raise DataError(
@@ -108,6 +120,13 @@ def prompt_key(record: Record) -> str:
     return json.dumps(
         [turn if len(turn) == 2 else _strip_ids(turn) for turn in prompt], ensure_ascii=False, sort_keys=True
     )
+
+
+def problem_key(row: Prompt) -> str:
+    """Return the key of a row from which an environment or an agent makes a problem, with all of its columns."""
+    # The prompt of an agent's row only names it. Its columns are the whole row.
+    is_named = isinstance(row.prompt, str) and re.fullmatch(r"task [0-9a-f]+", row.prompt) and row.columns
+    return json.dumps([None if is_named else row.prompt, row.columns], ensure_ascii=False, sort_keys=True, default=str)
 
 
 def _strip_ids(turn: Mapping[str, Any]) -> dict[str, Any]:

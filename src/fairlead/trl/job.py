@@ -213,7 +213,7 @@ def _describe_model(trainer: Any, resolved: ResolvedRecipe) -> list[str]:
 def _describe_overlap(splits: Mapping[str, GivenSplit]) -> list[str]:
     heldout = set(map(prompt_key, splits["eval"].records)) if "eval" in splits else set[str]()
     if shared := heldout.intersection(map(prompt_key, splits["train"].records)):
-        return [f"warning: {len(shared)} prompts of eval_dataset are also trained on, so the verdict is too optimistic"]
+        return [f"warning: {len(shared)} prompts of eval_dataset are also trained on, so a gain is no evidence"]
     return []
 
 

@@ -19,13 +19,14 @@ from fairlead.algorithms.shared.position import RunPosition
 from fairlead.config import Recipe
 from fairlead.data.cache import find_data_cache
 from fairlead.data.conversations import find_openers
-from fairlead.data.heldout import prompt_key
+from fairlead.data.heldout import problem_key, prompt_key
 from fairlead.data.lazy import select, transform
 from fairlead.data.loader import Collate, DatasetSource
 from fairlead.data.rendering import tokenize
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
 from fairlead.data.rendering.trees import GivenSplit, LengthLimit, count_tokens
 from fairlead.data.splits import keyed_hash
+from fairlead.data.variants import Identities, identify_prompts
 from fairlead.errors import MemoryLimitError, describe_error
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.roles import Models
@@ -368,11 +369,20 @@ class RunContext(Generic[S]):
         return result
 
     def number_prompts(self, prompts: Sequence[Prompt]) -> list[int]:
-        """Return a number for each prompt that equal prompts share. An environment makes each one its own problem."""
-        if self.toolbox is not None and self.toolbox.makes_problems:
+        """Return a number for each prompt that its variants share. An environment makes each its own problem."""
+        if self.has_environment:
             return list(range(len(prompts)))
-        numbers: dict[str, int] = {}
-        return [numbers.setdefault(prompt_key(prompt), len(numbers)) for prompt in prompts]
+        numbers: dict[int, int] = {}
+        return [numbers.setdefault(each, len(numbers)) for each in self.identify(prompts).tolist()]
+
+    @property
+    def has_environment(self) -> bool:
+        return self.toolbox is not None and bool(self.toolbox.environment_types)
+
+    def identify(self, records: Iterable[Any]) -> Identities:
+        """Return a hash of each record's prompt, or of the whole row if an environment or an agent reads that."""
+        makes_problems = self.toolbox is not None and self.toolbox.makes_problems
+        return identify_prompts(map(problem_key if makes_problems else prompt_key, records))
 
     def hash_evaluation(self, *settings: object) -> int:
         """Hash the held-out prompts and ``settings``. Evaluations with different hashes cannot be compared."""

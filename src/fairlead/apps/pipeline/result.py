@@ -12,6 +12,7 @@ import yaml
 from fairlead.apps.pipeline.decisions import choose_chain, read_decision
 from fairlead.apps.pipeline.markers import list_subject_runs, read_omitted
 from fairlead.apps.pipeline.spec import IF_REWARD_WORKS, PipelineStage, read_pipeline
+from fairlead.data import history
 from fairlead.errors import FairleadError, Interrupted, RunError, describe_error
 from fairlead.results.diagnostics import damage, user_metric
 from fairlead.results.diagnostics.outcome import Result, UserMetric, Verdict, read_verdict
@@ -167,7 +168,7 @@ def _describe_failed_rewards(stage: PipelineStage) -> list[str]:
 
 def _copy_run(source: RunDirectory, home: RunDirectory, origin: str | None) -> None:
     """Copy the logs and the settings, so that every command can read ``home`` like the run itself."""
-    for pattern in ("[!.]*.json", "*.jsonl", source.log.name):
+    for pattern in ("[!.]*.json", "*.jsonl", history.FILE_NAME, source.log.name):
         for file in source.path.glob(pattern):
             if file != source.summary:
                 shutil.copy(file, home.path)

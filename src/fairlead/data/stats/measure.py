@@ -11,8 +11,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from typing import Any
+
+import numpy as np
 
 from fairlead.data.filters import (
     Contamination,
@@ -24,6 +26,7 @@ from fairlead.data.filters import (
 )
 from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
+from fairlead.data.variants import identify_prompts
 from fairlead.results.diagnostics.statistics import estimate_proportion
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 
@@ -297,6 +300,11 @@ def _compute_token_savings(trees: Sequence[Tree]) -> float:
 def _count_heldout_overlap(records: Sequence[Any], heldout: Sequence[Any]) -> dict[str, int]:
     contamination = Contamination(heldout)
     overlapping = set[int]().union(*map(contamination.near, records))
+
+    # Short prompts have no n-grams, and overlap if they differ only in spacing, case or punctuation.
+    keys = list(dict.fromkeys(map(prompt_key, heldout)))  # `Contamination` numbers them in this order too.
+    held, trained = np.split(identify_prompts(chain(keys, map(prompt_key, records))), [len(keys)])
+    overlapping.update(np.flatnonzero(np.isin(held, trained)).tolist())
     return {"records": len(heldout), "prompts": len(contamination), "near": len(overlapping)}
 
 

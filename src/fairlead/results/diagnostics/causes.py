@@ -96,12 +96,22 @@ def _diagnose_reward(run: Run) -> Advice | None:
     return None
 
 
+def explain_seen_prompts(run: Run) -> Advice | None:
+    """Return advice if the run had too few prompts that were never trained on, and so evaluated on others."""
+    if not (count := run.manifest.get("seen_heldout")):
+        return None
+    cause = f"This run or an earlier one was trained on {count} of the evaluated prompts, so their gain is no evidence."
+    return cause, suggest_retry(run, {"data.eval_path": "NEW_ROWS.jsonl"})
+
+
 def explain_metric(run: Run, metric: UserMetric, *, has_learned: bool) -> Advice:
     """Advise on a `train.metric` that has not risen. ``has_learned`` says whether the run's own objective has."""
     name = metric.metric
     if metric.result is Result.WORSE:
         cause = f"{name} fell. Check that it agrees with what the run was trained on."
         return cause, suggest_retry(run, RunSettings.of(run).slow_down())
+    if metric.result is Result.TOO_LITTLE and (advice := explain_seen_prompts(run)):
+        return advice
     if metric.is_share and metric.before == metric.after == 1:
         cause = f"The starting model already passes {name} on every held-out prompt, so it cannot show a gain."
         return cause, f"fairlead check {system.quote(str(run.path))} train.metric=A_HARDER_METRIC"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import compress, cycle, islice
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from fairlead.results.diagnostics.causes import (
     diagnose,
     explain_metric,
     explain_overoptimisation,
+    explain_seen_prompts,
     suggest_evaluation,
 )
 from fairlead.results.diagnostics.changes import build_example, find_changes
@@ -75,10 +76,11 @@ def judge_model(
     """
     # Bonferroni's correction allows for the best of several checkpoints being lucky.
     verdict = _judge_objective(run, first, last, ALPHA / num_tried)
-    objective = verdict.result
-    assert objective is not None
     _add_learning(run, verdict, learning)
     verdict.user_metric = metric
+    _discount_seen_prompts(run, verdict)
+    objective = verdict.result
+    assert objective is not None
     verdict.judge = None if check is None else check.judgement
 
     doubts, minor_doubts = _list_doubts(run, verdict, check)
@@ -109,11 +111,26 @@ def judge_model(
 def revise_result(run: Run, verdict: Verdict) -> None:
     """Decide the result again after the user's metric or votes were added to a verdict."""
     earlier = verdict.result
+    _discount_seen_metric(run, verdict)
     grounds = Grounds.recover(verdict)
     verdict.result = decide_result(grounds, verdict)
     if verdict.result is not earlier and verdict.result is not Result.DAMAGED:
         verdict.limit = None
         _explain_gain(run, verdict, objective=None)
+
+
+def _discount_seen_prompts(run: Run, verdict: Verdict) -> None:
+    """A gain on prompts that were trained on is no evidence. A loss on them still is."""
+    _discount_seen_metric(run, verdict)
+    if verdict.result is Result.IMPROVED and (advice := explain_seen_prompts(run)):
+        verdict.result = Result.TOO_LITTLE
+        verdict.cause, verdict.next = advice
+
+
+def _discount_seen_metric(run: Run, verdict: Verdict) -> None:
+    metric = verdict.user_metric
+    if metric is not None and metric.result is Result.IMPROVED and explain_seen_prompts(run):
+        verdict.user_metric = replace(metric, result=Result.TOO_LITTLE)
 
 
 def _explain_gain(run: Run, verdict: Verdict, objective: Result | None) -> None:

@@ -194,11 +194,11 @@ class RunDirectory:
 
     def write_text(self, name: str, text: str) -> None:
         """Replace a file atomically, so that a reader sees either the old or the new content."""
-        self._replace(name, text.encode("utf-8"))
+        self.write_bytes(name, text.encode("utf-8"))
 
     def write_json(self, name: str, value: Any) -> None:
         """Replace a file atomically with JSON. Non-finite numbers are written as ``null``."""
-        self._replace(name, _encode(value, indent=2))
+        self.write_bytes(name, _encode(value, indent=2))
 
     def append(self, name: str, rows: Iterable[Mapping[str, Any]]) -> None:
         """Append one line per row, without buffering. Either all rows are written, or none."""
@@ -274,7 +274,7 @@ class RunDirectory:
         """Copy a file that is about to be converted, as `recipe.yaml` to `recipe.original.yaml`."""
         original = file.with_suffix(f".original{file.suffix}")
         if not original.exists():
-            self._replace(original.name, file.read_bytes())
+            self.write_bytes(original.name, file.read_bytes())
 
     def read_jsonl(self, name: str) -> list[dict[str, Any]]:
         """Return the rows of a file, or none if it is missing. A last line that a crash left incomplete is skipped."""
@@ -286,7 +286,7 @@ class RunDirectory:
             kept = b"".join(line + b"\n" for line, row in self._read_lines(name) if row["step"] <= step)
             path = self.path / name
             if path.exists() and path.read_bytes() != kept:
-                self._replace(name, kept)
+                self.write_bytes(name, kept)
 
     def clear_leftovers(self) -> None:
         """Remove the partial files of killed processes. The caller must have the lock."""
@@ -316,7 +316,7 @@ class RunDirectory:
         with stack:
             yield
 
-    def _replace(self, name: str, data: bytes) -> None:
+    def write_bytes(self, name: str, data: bytes) -> None:
         path = self.path / name
         with _explain_errors("write", path), files.atomic_write(path) as file:
             file.write(data)

@@ -6,14 +6,17 @@ import shutil
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import yaml
 from safetensors import SafetensorError
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import has_reasoning
+from fairlead.data.history import read_history
 from fairlead.errors import RunError, describe_error
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
@@ -150,6 +153,8 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
         ) from error
 
     try:
+        trained, heldout = np.split(stage.identify(chain(stage.records, stage.eval_records)), [len(stage.records)])
+        read_history(stage.recipe.model.path).extend(trained, heldout).save(directory)
         save_heldout_prompts(directory, stage)
     except Exception as error:  # A run that starts from this one then reports its task as not checked.
         messages.warn(f"warning: the held-out prompts were not stored for later runs: {describe_error(error)}")

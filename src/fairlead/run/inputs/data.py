@@ -7,7 +7,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
@@ -17,18 +20,35 @@ from fairlead.data.cache import find_data_cache
 from fairlead.data.conversations import find_openers
 from fairlead.data.convert import PLURALS, convert_distinct, get_target_types
 from fairlead.data.filters import apply_filters
-from fairlead.data.heldout import find_heldout_fraction, note_split, prompt_key, restore_split, split_records
+from fairlead.data.heldout import (
+    find_heldout_fraction,
+    note_split,
+    problem_key,
+    prompt_key,
+    restore_split,
+    split_records,
+)
+from fairlead.data.history import History, read_history
+from fairlead.data.lazy import select
 from fairlead.data.mapped import MappedStore
 from fairlead.data.parsed import load_once
 from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
 from fairlead.data.rendering.trees import GivenSplit
 from fairlead.data.sources import Counts, has_revisions, pin_revision
+from fairlead.data.variants import identify_prompts
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.codec import REDUCED_SIZE
 from fairlead.images.locations import use_image_settings
 from fairlead.images.store import reduce_images
-from fairlead.run.inputs.environment_rows import ENVIRONMENT_ROWS, mark_empty_prompt, remove_mark, split_problems
+from fairlead.results.diagnostics.statistics import MIN_PROMPTS
+from fairlead.run.inputs.environment_rows import (
+    ENVIRONMENT_ROWS,
+    MIN_PROBLEMS,
+    mark_empty_prompt,
+    remove_mark,
+    split_problems,
+)
 from fairlead.run.settings.defaults import choose_heldout_size
 from fairlead.types import (
     Demonstration,
@@ -37,7 +57,6 @@ from fairlead.types import (
     Preference,
     Prompt,
     Ranking,
-    Record,
     ShowProgress,
     no_progress,
 )
@@ -80,6 +99,8 @@ class PythonInputs:
     """Whether to refuse labels whose meaning is unclear. A manifest may switch that off."""
     divides_conversations: bool = False
     """Whether the rows of one conversation may be in both splits. A manifest may say that they are."""
+    guards_heldout: bool = True
+    """Whether variants of a prompt, and the prompts of earlier runs, affect the split. A manifest may say otherwise."""
     heldout_hashes: Collection[str] | None = None
     """The prompts that the run has held out since its start. If this is None, they are chosen by the seed."""
     callbacks: Sequence[Any] = ()
@@ -111,6 +132,7 @@ def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> Python
         inputs,
         audits_labels=manifest.get("audits_labels", True),
         divides_conversations=manifest.get("divides_conversations", False),
+        guards_heldout=inputs.guards_heldout and manifest.get("guards_heldout", not manifest),
         heldout_hashes=manifest.get("heldout_prompts", inputs.heldout_hashes),
     )
 
@@ -183,11 +205,11 @@ def _read_splits(
     paths = [data.path] if isinstance(data.path, str) else data.path or ()
     prepared = [path for path in paths if given.data is None and has_heldout(path, record)]
     if has_environment and eval_source is None and not prepared:
-        return *split_problems(recipe, list(records), counts, given.heldout_hashes), {"train": counts}
+        return *_split_problems(recipe, records, counts, given), {"train": counts}
 
     may_split = eval_source is None and (recipe.data.eval_fraction or is_pending(recipe, "data.eval_fraction"))
     is_split_by_conversation = may_split and given.heldout_hashes is None and not given.divides_conversations
-    openers = find_openers(records) if is_split_by_conversation else records
+    openers = find_openers(records, joins_variants=given.guards_heldout) if is_split_by_conversation else records
     if is_pending(recipe, "data.eval_fraction"):
         fraction = 0.0
         if eval_source is None and not prepared and not recipe.common.eval_prompts:
@@ -197,14 +219,19 @@ def _read_splits(
         heldout, eval_counts = load(eval_source, record, heldout=True)
     elif recipe.data.eval_fraction:
         if given.heldout_hashes is None:
-            records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed, openers)
+            history = _read_history(recipe, given)
+            records, heldout = split_records(records, recipe.data.eval_fraction, recipe.seed, openers, history)
         else:
             records, heldout = restore_split(records, given.heldout_hashes)
         note_split(counts, map(prompt_key, heldout), given.heldout_hashes)
     elif prepared:
         heldout, eval_counts = load(prepared, record, heldout=True)
     if eval_counts and not has_environment:
-        _refuse_leakage(records, heldout)
+        _refuse_leakage(records, heldout, prompt_key)
+        heldout = _remove_seen(recipe, given, records, heldout, prompt_key, counts)
+    elif eval_counts and given.guards_heldout and len(set(map(problem_key, records))) >= MIN_PROBLEMS:
+        _refuse_leakage(records, heldout, problem_key)
+        heldout = _remove_seen(recipe, given, records, heldout, problem_key, counts)
     return recipe, records, heldout, {"train": counts} | ({"eval": eval_counts} if eval_counts else {})
 
 
@@ -226,9 +253,22 @@ def _read_agent_splits(
     records, counts = load(source, limit=data.limit)
     eval_source = _pin_revisions(data.eval_path, inputs) if inputs.eval_data is None else inputs.eval_data
     if eval_source is None:
-        return *split_problems(recipe, list(records), counts, inputs.heldout_hashes), {"train": counts}
+        return *_split_problems(recipe, records, counts, inputs), {"train": counts}
     heldout, eval_counts = load(eval_source, heldout=True)
+    if inputs.guards_heldout:
+        _refuse_leakage(records, heldout, problem_key)
+        heldout = _remove_seen(recipe, inputs, records, heldout, problem_key, counts)
     return fill_pending(recipe, {"data.eval_fraction": 0.0}), records, heldout, {"train": counts, "eval": eval_counts}
+
+
+def _split_problems(
+    recipe: Recipe, rows: Sequence[Prompt], counts: Counts, inputs: PythonInputs
+) -> tuple[Recipe, list[Prompt], list[Prompt]]:
+    return split_problems(recipe, list(rows), counts, inputs.heldout_hashes, _read_history(recipe, inputs))
+
+
+def _read_history(recipe: Recipe, inputs: PythonInputs) -> History | None:
+    return read_history(recipe.model.path) if inputs.guards_heldout else None
 
 
 def _load_source(
@@ -294,12 +334,36 @@ def describe_unpinned(recipe: Recipe, inputs: PythonInputs) -> list[str]:
     ]
 
 
-def _refuse_leakage(records: Sequence[Record], heldout: Sequence[Record]) -> None:
-    shared_prompts = set(map(prompt_key, heldout)).intersection(map(prompt_key, records))
-    leaked = [record for record in heldout if prompt_key(record) in shared_prompts]
+def _refuse_leakage(records: Sequence[Any], heldout: Sequence[Any], get_key: Callable[[Any], str]) -> None:
+    shared_prompts = set(map(get_key, heldout)).intersection(map(get_key, records))
+    leaked = [record for record in heldout if get_key(record) in shared_prompts]
     if leaked:
         raise ConfigError(
             f"{len(leaked)} of {len(heldout)} held-out prompts are also in the training data, the first is "
-            f"{prompt_key(leaked[0])[:80]!r}",
+            f"{get_key(leaked[0])[:80]!r}",
             hint="use data.eval_fraction, which splits by prompt, or remove them from data.eval_path",
         )
+
+
+def _remove_seen(
+    recipe: Recipe,
+    inputs: PythonInputs,
+    records: Sequence[Any],
+    heldout: Sequence[Any],
+    get_key: Callable[[Any], str],
+    counts: Counts,
+) -> Sequence[Any]:
+    """Return the given held-out records without variants of training prompts, and without those of earlier runs."""
+    if (history := _read_history(recipe, inputs)) is None:
+        return heldout
+    trained, held = np.split(identify_prompts(map(get_key, chain(records, heldout))), [len(records)])
+    is_unseen = ~np.isin(held, np.concatenate([trained, history.trained]))
+
+    # If too few would remain, all still serve the curves and the check for damage, and the verdict discounts them.
+    if is_unseen.all() or len(np.unique(held[is_unseen])) < MIN_PROMPTS:
+        return heldout
+    counts.warnings.append(
+        f"warning: {np.count_nonzero(~is_unseen)} of {len(heldout)} held-out rows are left out, because this run or an "
+        "earlier one trains on their prompt, apart from spacing, case and punctuation"
+    )
+    return select(heldout, np.flatnonzero(is_unseen).astype(np.int32))

@@ -10,9 +10,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
+from itertools import chain
 from types import MappingProxyType
 from typing import Any
 
+import numpy as np
 import torch
 
 from fairlead import __version__
@@ -20,6 +22,7 @@ from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.config.resolve import Choices
+from fairlead.data.history import read_history
 from fairlead.data.sources import get_revision, has_revisions
 from fairlead.errors import RunError
 from fairlead.images.processor import SIZE_KEY
@@ -31,6 +34,7 @@ from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.results.tracking.upgrade import LOADER_VERSION
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.inputs.data import PythonInputs
+from fairlead.run.inputs.environment_rows import MIN_PROBLEMS
 from fairlead.run.settings.input_hashes import (
     Entry,
     identify_input,
@@ -133,6 +137,15 @@ def list_edits(manifest: Mapping[str, Any], inputs: Mapping[str, Entry]) -> list
     return sorted({*manifest.get("edited", ()), *list_edited_functions(manifest.get("inputs", {}), inputs)})
 
 
+def _count_seen_heldout(stage: RunContext) -> int:
+    """Return the number of held-out prompts that the run trains on, or that an earlier run has trained on."""
+    if not stage.eval_records or (stage.has_environment and len(set(stage.identify(stage.records))) < MIN_PROBLEMS):
+        return 0  # Such an environment makes a new problem from each of its few rows.
+    trained, heldout = np.split(stage.identify(chain(stage.records, stage.eval_records)), [len(stage.records)])
+    seen = np.concatenate([trained, read_history(stage.recipe.model.path).trained])
+    return len(np.intersect1d(heldout, seen))
+
+
 def format_now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
 
@@ -190,6 +203,8 @@ def write_manifest(
             "fast_paths": _merge_fast_paths(previous, stage.models.fast_paths),
             "notes": list(notes),
             **({"doubts": list(map(asdict, stage.doubts))} if stage.doubts else {}),
+            "guards_heldout": previous.get("guards_heldout", not previous),
+            "seen_heldout": _count_seen_heldout(stage),
             "heldout_prompts": previous.get("heldout_prompts", list(heldout_hashes)),
         },
     )
