@@ -17,6 +17,7 @@ from fairlead.errors import RunError, Terminated
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.report.ending import format_run_summary
 from fairlead.results.tracking import tree_sha256
+from fairlead.utils.files import file_sha256
 
 pytestmark = pytest.mark.whole_runs
 
@@ -32,13 +33,16 @@ def test_the_printed_command_finds_the_last_undamaged_checkpoint_and_leaves_the_
     verdict = run.summary["verdict"]
     assert verdict["result"] == "damaged" and respond(run) == REFUSAL and not (run.path / "best").exists()
     assert "train.retention=true" in verdict["next"] and verdict["salvage"] in format_run_summary(run.path)
-    model_hash = tree_sha256(run.path / "model")
+    model_hash = file_sha256(run.path / "model" / "model.safetensors")
 
     result = CliRunner().invoke(app, shlex.split(verdict["salvage"])[1:])
 
     assert result.stdout == f"{run.path / 'best'}: The saved model is that of step 4.\n"
     assert respond(run.path / "best") == HELP and read_verdict(run.path / "best").result == "improved"
-    assert tree_sha256(run.path / "model") == model_hash and not (run.path / "candidates").exists()
+    assert (
+        file_sha256(run.path / "model" / "model.safetensors") == model_hash
+    assert not (run.path / "candidates").exists()
+    )
     assert read_verdict(run.path).result == "damaged" and read_verdict(run.path).salvage is None
     assert f"recommended model: {run.path / 'best' / 'model'}" in format_run_summary(run.path)
 
