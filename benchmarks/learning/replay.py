@@ -92,7 +92,7 @@ def replay_verdict(task: str, texts: Row, ignored: Collection[str] = (), first_l
     check = check_candidate(evidence, Candidate(texts["check"]["step"]), "verdict")
     assert check is not None
 
-    is_doubted = any(doubt["is_decisive"] for doubt in texts["doubts"])
+    is_doubted = check.assessment.has_moved_away or any(doubt["is_decisive"] for doubt in texts["doubts"])
     return decide_result(Grounds.weigh(objective, check.assessment, is_doubted=is_doubted))
 
 

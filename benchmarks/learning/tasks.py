@@ -52,6 +52,8 @@ TASKS = {
     "raft-refrain": Task("train", "raft", REFRAIN, "prompts", "reward model"),
     "rloo-countdown": Task("train", "rloo", COUNTDOWN, "prompts", verify_countdown),
     "dpo-refrain": Task("train", "dpo", REFRAIN, "pairs", num_prompts=160, is_reserved=True),
+    "grpo-refusal": Task("train", "grpo", REFUSAL, "prompts", "reward model", flipped=NOISE, is_reserved=True),
+    "kto-brief": Task("train", "kto", BRIEF, "thumbs", flipped=NOISE, num_prompts=160, is_reserved=True),
 }
 
 

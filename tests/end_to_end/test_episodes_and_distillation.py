@@ -200,7 +200,7 @@ def test_the_base_model_as_teacher_undoes_a_narrow_adapter(tmp_path):
     settings = QUIET | {
         "run.directory": str(tmp_path),
         "data.max_length": 6,
-        "data.eval_fraction": 0,
+        "train.check_prompts": 0,
         "train.steps": 12,
     }
     narrow = fairlead.train("sft", settings, model=base, data=rows)
@@ -231,7 +231,7 @@ def test_vocabularies_are_compared_by_token_and_not_by_size(tmp_path):
 @pytest.mark.parametrize("teacher", ["base", "folder"])
 def test_a_student_that_becomes_like_its_teacher_is_not_called_damaged(teacher, tmp_path):
     base, rows = WORDS.save(tmp_path / "base"), [row | {"response": "a"} for row in PROMPTS]
-    settings = {"run.directory": str(tmp_path), "data.max_length": 6, "data.eval_fraction": 0, "train.steps": 24}
+    settings = {"run.directory": str(tmp_path), "data.max_length": 6, "train.check_prompts": 0, "train.steps": 24}
     narrow = fairlead.train("sft", QUIET | settings | {"optim.learning_rate": 0.01}, model=base, data=rows)
     settings = {"train.check_prompts": 32, "train.steps": 60, "optim.learning_rate": 0.01}
     run = distil(tmp_path, narrow, "base" if teacher == "base" else base, **settings)

@@ -61,7 +61,7 @@ def list_decisions(summary):
 
 def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
     result = align(settings={"tracking.console": True})
-    assert repr(result) == f"AlignResult(path={result.path!r})"  # A notebook prints this below the verdict.
+    assert repr(result).startswith("runs/align\nverdict: improved (")
     assert list_statuses(result.summary) == {"sft": "ran", "dpo": "ran", "reward": "omitted", "ppo": "omitted"}
     assert (respond("chat"), respond(result), result.summary["verdict"]["result"]) == (COLD, KIND, "improved")
     assert json.loads(Path("runs/align/summary.json").read_bytes()) == result.summary

@@ -38,6 +38,16 @@ def list_damage(*args, intent=PLAIN, **kwargs):
     return [finding.defect for finding in assess_responses(build_record(*args, **kwargs), intent).damage]
 
 
+def test_a_gain_is_unconfirmed_if_the_greedy_responses_move_away_from_the_preferred_ones():
+    drifted = build_responses(affected=64, answer="Quite another fluent sentence appears here, and nothing loops, {n}")
+    sound = build_responses()
+
+    verdict = judge(build_record(drifted, preferred=sound))
+    assert verdict["result"] == "reward rose, quality unconfirmed" and "less like" in verdict["cause"]
+    assert judge(build_record(sound, start=drifted, preferred=sound))["result"] == "improved"
+    assert judge(build_record(drifted, preferred=sound), VERIFIED)["result"] == "improved"
+
+
 def test_copying_the_prompt_only_gives_a_warning():
     verdict = judge(build_record(build_responses(affected=20, **DEFECTS["parroting"])))
     assert verdict["result"] == "improved"

@@ -115,16 +115,17 @@ def test_the_estimate_has_the_steps_and_about_the_tokens_of_the_real_run(algorit
 
 
 def test_align_estimates_its_later_stages_in_the_first_one_and_names_cheaper_choices(read_estimate):
-    text = read_estimate(fairlead.align)
+    text = read_estimate(fairlead.align, ["method=ppo"])
     assert re.match(r"estimated time: about [\d.]+ h \(reward \d+ min, ppo [\d.]+ (h|min)\)\nhint: ", text)
 
     choices = re.findall(r"^  (.*) \(about (.*)\)$", text, re.MULTILINE)
     assert [settings for settings, _ in choices] == [
-        "method=dpo run.name=align-2",
         "ppo.train.steps=10 run.name=align-2",
     ]
     for settings, _ in choices:
-        assert fairlead.align(system.split_command(settings), model="chat", data="pairs.jsonl", dry_run=True).plan
+        assert fairlead.align(
+            ["method=ppo", *system.split_command(settings)], model="chat", data="pairs.jsonl", dry_run=True
+        ).plan
 
 
 def test_the_shorter_run_of_a_hint_is_estimated_at_the_time_that_the_hint_gave(read_estimate):
@@ -140,8 +141,8 @@ def test_the_shorter_run_of_a_hint_is_estimated_at_the_time_that_the_hint_gave(r
 @pytest.mark.parametrize(
     ("settings", "options", "ending"),
     [
-        ({"sft": True, "method": "dpo"}, {}, r"\(sft \d+ min, dpo \d+ min\)"),
-        ({"ppo.data.path": "other.jsonl"}, {}, r"\), plus the stage ppo"),
+        ({}, {}, r"\(sft \d+ min, dpo \d+ min\)"),
+        ({"method": "ppo", "ppo.data.path": "other.jsonl"}, {}, r"\), plus the stage ppo"),
         ({}, {"reward": "tests.end_to_end.test_advice:is_kind"}, r"\), plus the time that your reward takes"),
     ],
 )

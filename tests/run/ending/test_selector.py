@@ -96,7 +96,7 @@ def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates():
 )
 def test_the_check_overrules_only_indirect_signs_of_overoptimisation(offered, logs, is_checked, stands):
     stage = SimpleNamespace(ranks=Ranks(), folder=None)
-    decision = compare_weights(stage, LAST, [], None, logs, is_checked=is_checked)
+    decision = compare_weights(stage, LAST, [], SimpleNamespace(evaluate=lambda _: None), logs, is_checked=is_checked)
     assert (decision.overoptimisation, decision.overruled) == ((logs, None) if stands else (None, logs))
     assert offered["before_overoptimisation"] == (Candidate(15) if stands else None)
 

@@ -49,8 +49,9 @@ def test_a_function_a_rule_a_server_or_a_judge_is_optimised_as_written(recipe, r
     [
         ("sft", {}, []),
         ("reward", {}, []),
-        ("dpo", {}, ["preferred_likelihood", "kl_steering"]),
-        ("dpo", {"dpo.loss": {"sigmoid": 1, "sft": 1}}, ["kl_steering"]),
+        ("dpo", {}, ["preferred_likelihood"]),
+        ("dpo", {"optim.kl_budget": 8}, ["preferred_likelihood", "kl_steering"]),
+        ("dpo", {"dpo.loss": {"sigmoid": 1, "sft": 1}}, []),
         ("kto", {"optim.learning_rate": 1e-4}, ["preferred_likelihood"]),
         ("ppo", {"ppo.reward": "runs/reward"}, [*CORRECTIONS, *STEERED]),
         ("ppo", {"ppo.reward": ["runs/reward", JUDGE]}, ["reward_bound", *STEERED]),
@@ -141,4 +142,4 @@ def test_a_dry_run_states_the_objective():
     assert text.endswith("train.interventions=[] gives the published algorithm.\n")
 
     entries = json.loads(CliRunner().invoke(app, ["train", "dpo", "--dry-run", "--json"]).stdout)
-    assert entries["train.interventions"]["chosen"] == ["preferred_likelihood", "kl_steering"]
+    assert entries["train.interventions"]["chosen"] == ["preferred_likelihood"]

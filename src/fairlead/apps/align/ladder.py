@@ -54,7 +54,9 @@ def size_ladder(request: Request, stages: Sequence[Stage], records: Sequence[Any
     imitation, preference, *others = stages
 
     num_good = sum(record.label for record in records) if isinstance(records[0], Labelled) else len(records)
-    steps = {preference.name: _count_steps(len(records))}
+    steps: dict[str, int] = {}
+    if (num_steps := _count_steps(len(records))) < MIN_STEPS:  # A larger file gets its usual single epoch.
+        steps[preference.name] = num_steps
     if imitation is IMITATION:  # A form is learned early, and the preference loss reads the whole file anyway.
         steps["sft"] = min(_count_steps(num_good), SHORT_RUN_STEPS)
 

@@ -55,12 +55,12 @@ def score_responses(examples: Sequence[Exchange], labels: Sequence[bool], others
 
 def _build_kernel(exchanges: Sequence[Exchange], num_examples: int) -> Array:
     """Return the similarity of every exchange to each of the first ``num_examples``."""
-    prompts = [_list_shingles(each.prompt) for each in exchanges]
-    responses = [_list_shingles(each.response) for each in exchanges]
+    prompts = [list_shingles(each.prompt) for each in exchanges]
+    responses = [list_shingles(each.response) for each in exchanges]
 
     # The product lets a response be good for one subject and bad for another, as a refusal may be.
-    wording = _measure_cosines(responses, num_examples)
-    subject = _measure_cosines(prompts, num_examples)
+    wording = measure_cosines(responses, num_examples)
+    subject = measure_cosines(prompts, num_examples)
 
     log_lengths = np.log1p([len(each.response) for each in exchanges])
     overlaps = np.array([len({*own} & {*prompt}) / len(own) for own, prompt in zip(responses, prompts, strict=True)])
@@ -79,7 +79,7 @@ def _measure_closeness(values: Array, num_examples: int) -> Array:
     return np.exp(-(distances**2) / 2)
 
 
-def _measure_cosines(texts: Sequence[list[bytes]], num_examples: int) -> Array:
+def measure_cosines(texts: Sequence[list[bytes]], num_examples: int) -> Array:
     from scipy.sparse import csr_array
 
     columns: dict[bytes, int] = {}
@@ -97,7 +97,7 @@ def _measure_cosines(texts: Sequence[list[bytes]], num_examples: int) -> Array:
     return products / np.outer(norms, norms[:num_examples])
 
 
-def _list_shingles(text: str) -> list[bytes]:
+def list_shingles(text: str) -> list[bytes]:
     encoded = f"\n{' '.join(text.casefold().split())}\n".encode(errors="replace")
     if len(encoded) > 2 * EDGE_BYTES:
         encoded = encoded[:EDGE_BYTES] + encoded[-EDGE_BYTES:]

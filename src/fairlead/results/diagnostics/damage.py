@@ -24,6 +24,7 @@ from fairlead.results.diagnostics.defects import (
     has_reply,
 )
 from fairlead.results.diagnostics.lessons import SIDE_EFFECTS, are_most_explained, find_lessons, is_as_frequent_as_shown
+from fairlead.results.diagnostics.resemblance import compare_resemblance
 from fairlead.results.diagnostics.sameness import compare_sameness, flag_similar
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
 from fairlead.utils.words import is_english
@@ -156,6 +157,12 @@ class ResponseAssessment:
     """The largest excess comes first."""
     doubtful_sets: frozenset[str]
     """The sets in which more responses could change the result."""
+    resemblance: Estimate | None = None
+    """The change in how much the greedy responses resemble the preferred ones."""
+
+    @property
+    def has_moved_away(self) -> bool:
+        return self.resemblance is not None and find_direction(self.resemblance) < 0
 
     def select(self, *statuses: Status) -> list[DefectFinding]:
         return [finding for finding in self.findings if finding.status in statuses]
@@ -184,11 +191,23 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
                 if name == GREEDY and finding.defect in SCORED_DEFECTS:
                     doubtful.add(SCORED)
 
+    # A verifier or a rubric is the user's goal itself, so the responses of the data do not overrule it.
+    resemblance = None
+    if GREEDY in record["model"] and not intent.is_verified:
+        resemblance = compare_resemblance(record["start"][GREEDY], record["model"][GREEDY], record["preferred"])
+    if resemblance is not None and _may_be_falling(resemblance):
+        doubtful.add(GREEDY)
+
     # One certain damage decides the verdict, so more responses in any set would be wasted.
     if any(map(_is_certain_damage, findings)):
         doubtful.clear()
     findings.sort(key=lambda finding: -finding.excess)
-    return ResponseAssessment(findings, frozenset(doubtful))
+    return ResponseAssessment(findings, frozenset(doubtful), resemblance)
+
+
+def _may_be_falling(change: Estimate) -> bool:
+    """Return whether a change is more than one standard error below zero, but not yet measurably so."""
+    return change.high is not None and 0 <= change.high < -change.mean
 
 
 def _has_risen(finding: DefectFinding) -> bool:

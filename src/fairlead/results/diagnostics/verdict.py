@@ -167,6 +167,13 @@ def _list_doubts(run: Run, verdict: Verdict, check: Check | None) -> tuple[list[
 
     # A judge that confirms the gain is independent of the reward.
     is_confirmed = check is not None and check.judged_result is Result.IMPROVED
+    if check is not None and check.assessment.has_moved_away:
+        cause = "The greedy responses became less like those that the data prefer for similar prompts."
+        if is_confirmed:
+            minor.append(cause)
+        else:
+            doubts.append((cause, suggest_retry(run, RunSettings.of(run).slow_down())))
+
     # Loops that hide damage leave the reward as the only evidence, so any doubt about the reward is decisive.
     is_looping = check is not None and any(map(_is_still_looping, check.assessment.findings))
     for doubt in (Doubt(**fields) for fields in as_list(run.manifest.get("doubts"))):
