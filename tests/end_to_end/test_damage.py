@@ -161,11 +161,18 @@ def test_a_resumed_run_is_compared_with_its_starting_model(start, damaged, tmp_p
 def test_the_check_does_not_depend_on_the_number_of_processes(start, tmp_path, shard):
     def run(name):
         settings = {"run.name": name, "model.dtype": "float64", "train.micro_batch_tokens": 256}
-        verdict = salvage(train_into_damage(start, tmp_path, settings | {"train.shard": shard}))
+        trained = train_into_damage(start, tmp_path, settings | {"train.shard": shard})
+        return fairlead.salvage(trained, data=PAIRS, reward=wordiness)
+
+    def read_findings(best):
+        verdict = json.loads((best.parent / "summary.json").read_text())["verdict"]
         return verdict["kept"], verdict["responses"]
 
+    # Only the main process writes the verdict, so it is read once all ranks have ended.
     (one,) = launch_ranks(1, tmp_path / "one-rank", lambda: run("one"))
-    assert launch_ranks(2, tmp_path / "two-ranks", lambda: run("two")) == [one, one]
+    two = launch_ranks(2, tmp_path / "two-ranks", lambda: run("two"))
+    assert two == [tmp_path / "two" / "best"] * 2
+    assert read_findings(two[0]) == read_findings(one)
 
 
 @pytest.mark.slow
