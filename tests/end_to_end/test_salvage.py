@@ -39,10 +39,8 @@ def test_the_printed_command_finds_the_last_undamaged_checkpoint_and_leaves_the_
 
     assert result.stdout == f"{run.path / 'best'}: The saved model is that of step 4.\n"
     assert respond(run.path / "best") == HELP and read_verdict(run.path / "best").result == "improved"
-    assert (
-        file_sha256(run.path / "model" / "model.safetensors") == model_hash
+    assert file_sha256(run.path / "model" / "model.safetensors") == model_hash
     assert not (run.path / "candidates").exists()
-    )
     assert read_verdict(run.path).result == "damaged" and read_verdict(run.path).salvage is None
     assert f"recommended model: {run.path / 'best' / 'model'}" in format_run_summary(run.path)
 
