@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import json
+import shlex
 import tarfile
 from pathlib import Path
 from typing import Any
+
+from typer.testing import CliRunner
+
+from fairlead.apps.cli.verbs import app
 
 HERE = Path(__file__).parent
 RELEASES = ("22ddf60", "64bf5cb", "5a49e98", "7b97f86", "2a63dc1", "f1f64bb", "b662426")
@@ -31,6 +36,14 @@ def unpack(name: str, folder: Path) -> Path:
     with tarfile.open(HERE / f"{name}.tar.gz") as archive:
         archive.extractall(folder, filter="data")
     return folder / name if (folder / name).is_dir() else folder
+
+
+def run_command(line: str, settings: dict[str, Any] | None = None) -> str:
+    """Run `fairlead LINE KEY=VALUE ...` and return its stdout. An error is raised, and not printed."""
+    arguments = [f"{key}={json.dumps(value)}" for key, value in (settings or {}).items()]
+    result = CliRunner().invoke(app, [*shlex.split(line), *arguments], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.stdout
 
 
 def read_json(path: Path | str) -> Any:

@@ -1,13 +1,14 @@
 """The recipes that the releases stored keep their meaning, but a former name in a new command is unknown."""
 
 import importlib
+import pkgutil
 
 import pytest
 import yaml
 
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError
-from fairlead.results.tracking.upgrade import upgrade_metrics, upgrade_recipe, upgrade_sweep
+from fairlead.results.tracking.upgrade import upgrade_metrics, upgrade_pipeline, upgrade_recipe, upgrade_sweep
 from fairlead.run.settings.resolve import resolve
 from tests.released.archives import HERE, RELEASES, read_json
 
@@ -70,6 +71,17 @@ def test_the_space_of_a_sweep_and_the_metrics_are_converted():
     space = {"grpo.use_kl_loss": {"choice": [False, True]}}
     assert upgrade_sweep(stored) == {"direction": "maximize", "aggregate": "best", "space": space}
     assert upgrade_metrics({"step": 1, "safeguards/bound": 0.5}) == {"step": 1, "interventions/reward_bound": 0.5}
+
+
+def test_the_stored_demo_is_tested_with_the_scores_that_still_exist():
+    scores = {name: f"fairlead.demo.tones:is_{name}" for name in ("friendly", "rude")}
+    test = {"evaluate": ["grpo"], "scores": scores | {"right": "fairlead.demo.chat:right"}, "lower_is_better": ["rude"]}
+    removed = {}
+    upgraded = upgrade_pipeline({"stages": {"test": test}}, removed)["stages"]["test"]
+
+    assert list(upgraded["scores"]) == ["friendly", "right"] and "lower_is_better" not in upgraded
+    assert all(callable(pkgutil.resolve_name(name)) for name in upgraded["scores"].values())
+    assert "rude" in removed["test"][0]
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import fairlead
 from fairlead.errors import ModelError, Terminated
 from fairlead.inference.chat import chat
 from fairlead.models.loading.load import find_base
+from fairlead.models.loading.location import was_trained_on_reasoning
 from fairlead.models.merge import merge
 from fairlead.rollout.store import RolloutStore
 from fairlead.run.afterwards.fork import resume
@@ -77,6 +78,13 @@ def test_the_chunks_of_a_half_sampled_round_are_not_mistaken_for_those_of_this_v
 def test_an_old_run_ends_without_an_invented_comparison(project):
     verdict = resume(Path("runs/raft-stopped")).summary["verdict"]
     assert verdict["result"] == "too little held-out data to tell" and "earlier version" in verdict["cause"]
+
+
+def test_a_reward_model_reads_reasoning_if_only_its_run_shows_that_it_was_trained_on_some(project):
+    model = Path("runs/reward/model")
+    assert not was_trained_on_reasoning(model)
+    (model.parent / "preferred.json").write_text(json.dumps([["?", "<think>Well.</think>No."]]), "utf-8")
+    assert was_trained_on_reasoning(model)
 
 
 def test_a_copied_project_merges_and_chats(project, monkeypatch, capsys):

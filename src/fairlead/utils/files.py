@@ -153,11 +153,15 @@ def _hash_version(path: Path, size: int, modified_ns: int, changed_ns: int) -> s
 
 def tree_sha256(path: Path | str) -> str:
     """Return the hexadecimal SHA-256 of a folder, computed from the sorted relative names and hashes of its files."""
-    root = Path(path)
+    return combine_hashes(hash_files(Path(path)))
+
+
+def hash_files(root: Path) -> dict[str, str]:
+    """Return the hash of each file in a folder and its subfolders, by its relative name."""
     if not root.is_dir():
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(root))
     names = (file.relative_to(root).as_posix() for file in root.rglob("*") if file.is_file())
-    return combine_hashes({name: file_sha256(root / name) for name in names})
+    return {name: file_sha256(root / name) for name in names}
 
 
 def combine_hashes(hashes: Mapping[str, str]) -> str:

@@ -16,8 +16,10 @@ from fairlead.config import resolve as resolve_module
 from fairlead.config.files import find_file, read_mapping
 from fairlead.config.resolve import set_value
 from fairlead.data.heldout import _draw_uniforms as draw_uniforms
+from fairlead.data.heldout import prompt_key
 from fairlead.errors import Interrupted, RunError
 from fairlead.results.tracking import RunDirectory, upgrade
+from fairlead.run.inputs.data import load_splits
 
 SHORT = {"data.path": "rows.jsonl", "data.read_as": "preference", "train.steps": 3, "tracking.console": False}
 PIPELINE = {
@@ -65,14 +67,14 @@ def read_heldout(run):
     return read_json(run / "manifest.json")["heldout_prompts"]
 
 
-def edit_stored_settings(run, edit):
-    """Apply ``edit`` to the `optim` section of a stage's recipe, and do the same to the settings in its marker."""
+def edit_stored_settings(run, edit, section="optim"):
+    """Apply ``edit`` to a section of a stage's recipe, and do the same to the settings in its marker."""
     directory = RunDirectory(run)
     recipe, marker = read_mapping(directory.recipe)[0], read_json(run / ".stage.json")
-    former_keys = [f"optim.{name}" for name in recipe["optim"]]
-    edit(recipe["optim"])
+    former_keys = [f"{section}.{name}" for name in recipe[section]]
+    edit(recipe[section])
     marker["settings"] = {key: value for key, value in marker["settings"].items() if key not in former_keys}
-    marker["settings"] |= {f"optim.{name}": value for name, value in recipe["optim"].items()}
+    marker["settings"] |= {f"{section}.{name}": value for name, value in recipe[section].items()}
     directory.write_text("recipe.yaml", yaml.safe_dump(recipe))
     directory.write_json(".stage.json", marker)
 
@@ -102,6 +104,30 @@ def test_an_added_and_a_removed_setting_rerun_nothing(monkeypatch):
 
     monkeypatch.setitem(upgrade._REMOVED_SETTINGS, "optim.gone", False)
     assert run_pipeline() == SKIPPED
+
+
+def test_an_added_and_a_removed_setting_move_no_trained_prompt_into_the_heldout_set(change_defaults, monkeypatch):
+    trained, heldout = [], []
+
+    def load_and_record(*args):
+        splits = load_splits(*args)
+        trained.append(set(map(prompt_key, splits[1])))
+        heldout.append(set(map(prompt_key, splits[2])))
+        return splits
+
+    monkeypatch.setattr("fairlead.run.loading.build.load_splits", load_and_record)
+    with stop_after_step(1), pytest.raises(Interrupted):
+        run_pipeline()
+
+    edit_stored_settings(SFT, lambda data: (data.pop("cut_conversations"), data.update(gone=True)), "data")
+    monkeypatch.setitem(upgrade._REMOVED_SETTINGS, "data.gone", False)
+    change_defaults({"data.eval_fraction": 0.5})
+    assert run_pipeline() == {"sft": "continued", "dpo": "ran", "report": "ran"}
+    assert run_pipeline() == SKIPPED
+
+    stopped, resumed, next_stage = heldout
+    assert stopped and stopped == resumed == next_stage
+    assert stopped.isdisjoint(set().union(*trained))
 
 
 def test_a_stopped_stage_continues_without_a_removed_setting_and_says_so(monkeypatch):

@@ -11,6 +11,7 @@ from typing import Any
 
 from fairlead.errors import ModelError
 from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.results.tracking.upgrade import upgrade_reward_meta
 from fairlead.utils.files import find_moved
 
 META = "fairlead.json"
@@ -29,12 +30,7 @@ def read_meta(folder: Path | None) -> dict[str, Any]:
 
 def was_trained_on_reasoning(folder: Path | None) -> bool:
     """Return whether the responses that a reward model learned from contained reasoning."""
-    if folder is None:
-        return False
-    if read_meta(folder).get("reads_reasoning"):
-        return True
-    preferred = folder.parent / "preferred.json"  # Earlier versions recorded it only there.
-    return preferred.is_file() and b"</think>" in preferred.read_bytes()
+    return folder is not None and bool(upgrade_reward_meta(read_meta(folder), folder).get("reads_reasoning"))
 
 
 def locate_base(folder: Path) -> str | None:

@@ -271,8 +271,8 @@ class RunDirectory:
             self.write_text(self.recipe.name, yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
 
     def keep_original(self, file: Path) -> None:
-        """Copy a file that is about to be converted, as `recipe.yaml` to `recipe.original.yaml`."""
-        original = file.with_suffix(f".original{file.suffix}")
+        """Before a file is replaced, copy it to the run's folder, as `recipe.yaml` to `recipe.original.yaml`."""
+        original = self.path / f"{file.stem}.original{file.suffix}"
         if not original.exists():
             self.write_bytes(original.name, file.read_bytes())
 

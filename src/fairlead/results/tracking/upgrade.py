@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from fairlead.config.resolve import find_changed_keys, flatten
 from fairlead.errors import RunError
-from fairlead.utils.files import file_sha256, tree_sha256
+from fairlead.utils.files import combine_hashes, file_sha256, hash_files
 
 T = TypeVar("T")
 Stored = Mapping[str, Any]
@@ -250,6 +250,7 @@ def upgrade_manifest(
     if version <= 1:
         float16 = {"used": False, "reason": "the run began without it"}
         manifest["fast_paths"] = {"float16": float16, **manifest.get("fast_paths", {})}
+        manifest["versions"] = {"fairlead": "0.1", **manifest.get("versions", {})}
         manifest["audits_labels"] = False  # An audit could refuse the data, whose settings can no longer be changed.
     if version <= 2 and "reward" in inputs:  # The recipe's own reward was stored next to the one from Python.
         fixed.append(f"{manifest.get('algorithm')}.reward")
@@ -395,14 +396,34 @@ def upgrade_metrics(stored: Mapping[str, T]) -> dict[str, T]:
     return row
 
 
+def upgrade_reward_meta(stored: Stored, folder: Path) -> dict[str, Any]:
+    """Convert a reward model's fairlead.json. At first, only the responses in its run showed that it read reasoning."""
+    preferred = folder.parent / "preferred.json"
+    if "reads_reasoning" in stored or not preferred.is_file():
+        return dict(stored)
+    return {**stored, "reads_reasoning": b"</think>" in preferred.read_bytes()}
+
+
 def matches_former_hash(digest: str, path: Path) -> bool:
     """Up to version 5, the hash of an input or of a stage's model covered all bytes, even those that nothing reads."""
-    if path.is_dir():
-        return digest == tree_sha256(path)
-    return path.is_file() and digest == file_sha256(path)
+    if not path.is_dir():
+        return path.is_file() and digest == file_sha256(path)
+
+    hashes = hash_files(path)
+    original_card = path.parent / "README.original.md"  # It is kept when a new verdict replaces the card.
+    variants = [hashes, hashes | {"README.md": file_sha256(original_card)}] if original_card.is_file() else [hashes]
+    return digest in map(combine_hashes, variants)
 
 
 # --- pipelines and sweeps --------------------------------------------------------------------------------------------
+
+
+_FORMER_DEMO_SCORES = {
+    "friendly": "fairlead.demo.tones:is_friendly",
+    "rude": "fairlead.demo.tones:is_rude",
+    "right": "fairlead.demo.chat:right",
+}
+"""The scores of the last test of `fairlead demo rlhf`, up to Fairlead 0.5."""
 
 
 def is_stored_pipeline(file: Path) -> bool:
@@ -431,6 +452,10 @@ def _upgrade_stage(stored: Any, removed: list[str]) -> Any:
     stage = upgrade_overrides(stored, removed)
     if "evaluate" in stage and "draws" in stage:
         stage.setdefault("num_samples", stage.pop("draws"))
+    if stage.get("scores") == _FORMER_DEMO_SCORES:
+        stage["scores"] = {"friendly": "fairlead.demo.chat:is_friendly", "right": "fairlead.demo.chat:right"}
+        stage.pop("lower_is_better", None)
+        removed.append("the score rude")
     return stage
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from fairlead.models.saving.card import write_card
+from fairlead.models.saving.card import README, write_card
 from fairlead.results.diagnostics import damage, user_metric
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
 from fairlead.results.diagnostics.runs import Run, as_mapping, read_run
@@ -93,6 +93,9 @@ def _write_verdict(run: Run, verdict: Verdict) -> None:
     revised = {"verdict": verdict.as_dict()}
     directory.write_json("summary.json", directory.read_json("summary.json") | revised)
     if directory.model.is_dir():
+        card = directory.model / README
+        if card.is_file() and "upgrade" in directory.read_manifest():
+            directory.keep_original(card)  # The runs that began with this model may have hashed its card too.
         write_card(directory.model, run.trained_in, verdict=verdict)
 
     stages = as_mapping(run.summary.get("stages"))

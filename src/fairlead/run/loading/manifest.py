@@ -228,9 +228,9 @@ def restore_threads(directory: RunDirectory, say: Callable[[str], None]) -> None
 
 def describe_upgrade(manifest: Mapping[str, Any]) -> list[str]:
     """Return one notice if another version has trained a resumed run, with all that the run continues without."""
-    previous = manifest.get("versions", {}).get("fairlead", "0.1")  # Version 0.1 did not record itself.
+    previous = manifest.get("versions", {}).get("fairlead")
     sentences: list[str] = []
-    if manifest and previous != __version__:
+    if previous not in (None, __version__):
         sentences.append(
             f"This run was last trained with Fairlead {previous}. Version {__version__} continues it with its stored "
             "settings and state, but the results may differ."
