@@ -149,7 +149,7 @@ def evaluate(
     for name in lower_is_better:
         _check_reward_names(scores, lower_is_better=name)
     sizes = {"num_samples": num_samples, "num_prompts": num_prompts, "max_new_tokens": max_new_tokens}
-    _check_sampling(temperature, **sizes, generation_batch_size=generation_batch_size)
+    check_sampling(temperature, **sizes, generation_batch_size=generation_batch_size)
     if tasks:
         find_harness()
 
@@ -229,7 +229,7 @@ def _evaluate_all(
     return results
 
 
-def _check_sampling(temperature: float, **counts: int) -> None:
+def check_sampling(temperature: float, **counts: int) -> None:
     if temperature < 0:
         raise ConfigError(f"temperature must be at least 0, got {temperature:g}")
     for name, count in counts.items():

@@ -87,12 +87,16 @@ class EvaluatedRun:
     def place(self) -> Path:
         return self.directory.path.resolve()
 
+    def find_length_limit(self, new_tokens: int) -> int:
+        """Return the limit on a prompt and its response together. One that was chosen automatically can grow."""
+        if self.recipe.auto or not self.is_run:
+            return extend_length_limit(self.recipe, new_tokens, self.path)
+        return self.recipe.data.max_length
+
     def renderer(self, new_tokens: int = 0) -> Renderer:
         """Return a renderer with the run's template and limits that leaves room for ``new_tokens`` after the prompt."""
         data = self.recipe.data
-        limit = data.max_length
-        if self.recipe.auto or not self.is_run:
-            limit = extend_length_limit(self.recipe, new_tokens, self.path)
+        limit = self.find_length_limit(new_tokens)
         room = limit - max(new_tokens, 1)
         if room < 1:
             raise ConfigError(

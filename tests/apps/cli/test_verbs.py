@@ -414,6 +414,7 @@ def test_the_commands_suggested_after_training_compare_the_run_with_its_starting
     assert "verdict: too little held-out data to tell" in err
     suggested = [line.split("  ")[1].split()[1:] for line in err.partition("next:\n")[2].splitlines()]
     assert suggested.pop(0) == ["chat", "runs/dpo"]
+    assert suggested.pop(1) == ["compare", "runs/dpo", "--vote"]
     assert suggested == [["evaluate", "runs/dpo"], ["report", "runs/dpo"]]
     table, stderr = fairlead_command(*suggested[0], "--max-new-tokens", 5)
     assert [name in table for name in ("sft", "dpo", "kl", "perplexity")] == [True] * 4

@@ -12,6 +12,7 @@ import uvicorn
 from playwright.sync_api import expect
 from tests.apps.studio.browsing import browser as browser
 from tests.apps.studio.browsing import needs_browser
+from tests.apps.voting.ballots import build_pairs, write_votable_run
 from tests.results.report.run_directories import write_run
 
 from fairlead.apps.studio import app, chat
@@ -232,3 +233,23 @@ def test_samples_are_grouped_by_prompt_and_can_be_sorted_and_searched(page, url,
     expect(shown).to_have_text(["Coffee?", "Never in the evening.", "Tea?", "With milk.", "Yes."])
     page.get_by_label("Search samples").fill("MILK")
     expect(shown).to_have_text(["Tea?", "With milk."])
+
+
+def test_the_button_of_a_run_leads_to_blind_votes_and_their_result_to_the_verdict(page, url, tmp_path):
+    write_votable_run(tmp_path / "voted", build_pairs(20, after=HOSTILE))
+    page.goto(f"{url}/#/runs/voted")
+    page.get_by_role("link", name="Vote blindly").click()
+    for key, number in ((None, 1), ("t", 2), ("u", 1)):
+        if key:
+            page.keyboard.press(key)
+        expect(page.get_by_text(f"Pair {number} of at most 20")).to_be_visible()
+
+    for number in range(1, 8):
+        expect(page.get_by_text(f"Pair {number} of")).to_be_visible()
+        page.locator(".answer", has_text="onerror").get_by_role("button").click()
+    expect(page.locator(".verdict.good")).to_contain_text("7 for the trained model")
+
+    page.get_by_role("link", name="Back to the run").click()
+    expect(page.locator(".verdict h2")).to_have_text("Improved")
+    expect(page.locator(".verdict")).to_contain_text("7 for the trained model")
+    expect(page.get_by_role("link", name="Vote blindly")).to_have_count(0)

@@ -2,16 +2,14 @@
 
 import json
 import random
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from starlette.testclient import TestClient
+from tests.apps.studio.owner import Owner
 from tests.results.report.run_directories import write_run
 
 from fairlead.apps.studio import labels as labels_module
-from fairlead.apps.studio.app import create_app
 from fairlead.apps.studio.labels import Labels
 from fairlead.apps.studio.markup import render_markdown
 from fairlead.apps.studio.processes import Commands
@@ -47,29 +45,6 @@ def commands(monkeypatch):
 
     monkeypatch.setattr(Commands, "_start", start)
     return record
-
-
-class Owner:
-    def __init__(self, folder):
-        self.client = TestClient(create_app(folder, "secret", ()))
-        self.client.get("/?token=secret")
-
-    def get(self, route, **query):
-        return self.client.get(f"/api/{route}", params=query).json()
-
-    def post(self, route, **body):
-        reply = self.client.post(f"/api/{route}", json=body).json()
-        self.wait()
-        return reply
-
-    def wait(self):
-        while any(task["is_busy"] for task in self.get("tasks")):
-            time.sleep(0.01)
-
-    def prefer(self, task, word):
-        while item := self.post("next", task=task, person="me"):
-            choice = next(index for index, answer in enumerate(item["answers"]) if word in answer["text"])
-            self.post("vote", task=task, person="me", item=item["id"], order=item["order"], choice=choice)
 
 
 @pytest.fixture

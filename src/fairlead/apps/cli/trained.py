@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -19,6 +20,7 @@ from fairlead.apps.cli.output import (
     Temperature,
     print_result,
 )
+from fairlead.errors import ConfigError
 
 Policy = Annotated[str, typer.Argument(help="A finished run, a model folder, a GGUF file or a Hub ID.")]
 Host = Annotated[str, typer.Option(help="Address to listen on.")]
@@ -112,11 +114,23 @@ def export(
 
 
 def compare(
+    context: typer.Context,
     models: Annotated[
         list[str],
         typer.Argument(help="Runs, model folders, GGUF files or Hub IDs. One run is compared with its starting model."),
     ],
-    prompts: Annotated[str, typer.Option(help="A file of prompts in any supported format, or a prepared folder.")],
+    prompts: Annotated[
+        str | None,
+        typer.Option(help="A file of prompts in any supported format, or a prepared folder. Only --vote needs none."),
+    ] = None,
+    vote: Annotated[
+        bool,
+        typer.Option(
+            "--vote",
+            help="Vote blindly between one run and its starting model, and add the result to its verdict. By default, "
+            "the responses are greedy, are to held-out prompts, and have the run's length limit or 256 tokens.",
+        ),
+    ] = False,
     judge: Annotated[
         str | None, typer.Option(metavar="URL", help="URL of a language model that picks the better response.")
     ] = None,
@@ -136,6 +150,12 @@ def compare(
 
     With --judge or --reward, win rates are reported too. The comparison is also written as an HTML page.
     """
+    if vote:
+        _vote(context, models, device, as_json)
+        return
+    if prompts is None:
+        raise ConfigError("compare has no prompts", hint="add --prompts FILE, or --vote to judge held-out prompts")
+
     from fairlead.evaluation.compare import compare as run
     from fairlead.evaluation.show import print_comparison
     from fairlead.rollout.pairwise_judge import Judge
@@ -158,6 +178,32 @@ def compare(
         return
     print_comparison(comparison)
     print(comparison.folder / "comparison.html", file=sys.stderr)
+
+
+def _vote(context: typer.Context, models: list[str], device: str, as_json: bool) -> None:
+    from fairlead.apps.voting.terminal import collect_votes, format_outcome
+
+    # Votes have defaults of their own, so only the options that the user has typed count.
+    options = {
+        name: value
+        for name, value in context.params.items()
+        if name not in ("models", "vote", "device", "as_json")
+        and (source := context.get_parameter_source(name))
+        and source.name == "COMMANDLINE"
+    }
+    for name in ("judge", "judge_model", "judge_prompt", "reward", "out"):
+        if name in options:
+            raise ConfigError(f"--{name.replace('_', '-')} does not apply to --vote", hint="remove one of them")
+    if len(models) != 1:
+        raise ConfigError(
+            f"--vote compares one run with its starting model, but got {', '.join(models)}",
+            hint="pass one run; to vote between any two models, create a task in `fairlead studio`",
+        )
+
+    run = Path(models[0])
+    ballot = collect_votes(run, options, device)
+    votes = None if ballot.remaining else asdict(ballot.count_votes())
+    print_result({"num_votes": len(ballot.voted), "votes": votes}, as_json, format_outcome(run, ballot))
 
 
 def merge(

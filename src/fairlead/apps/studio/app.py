@@ -28,6 +28,7 @@ from fairlead.apps.studio.request_size import RequestSizeMiddleware
 from fairlead.apps.studio.responses import read_responses
 from fairlead.apps.studio.task_routes import TaskRoutes, get_person
 from fairlead.apps.studio.uploads import MAX_UPLOAD_BYTES, SUFFIXES
+from fairlead.apps.studio.vote_routes import VoteRoutes
 from fairlead.apps.studio.workspace import Workspace
 from fairlead.config.files import parse_override
 from fairlead.data.comparisons import build_answer
@@ -64,6 +65,7 @@ def create_app(folder: Path, token: str, hosts: Sequence[str], *, device: str = 
         Route("/api/dashboard", studio.dashboard),
         Route("/report", studio.report),
         *TaskRoutes(workspace).list_routes(),
+        *VoteRoutes(workspace.commands, studio.find_run).list_routes(),
         Route("/api/answer", studio.respond, methods=["POST"]),
         Route("/api/markdown", studio.markdown, methods=["POST"]),
         Route("/api/prefer", studio.prefer, methods=["POST"]),
@@ -126,7 +128,7 @@ class _Studio:
 
     # --- runs ---
 
-    def _find_run(self, name: str, *, file: str = "recipe.yaml") -> Path:
+    def find_run(self, name: str, *, file: str = "recipe.yaml") -> Path:
         """Return the directory of a run in the folder. Symlinks are followed, since runs may be on another disk."""
         run = Path(os.path.normpath(self._folder / name))
         if self._folder not in run.parents or not (run / file).is_file():
@@ -135,10 +137,8 @@ class _Studio:
 
     def _find_resumable(self, name: str) -> tuple[Path, list[str]]:
         """Return the directory of a run or pipeline, and the command-line arguments that resume it."""
-        if (self._folder / name / PIPELINE).is_file():
-            path = self._find_run(name, file=PIPELINE)
-        else:
-            path = self._find_run(name)
+        is_pipeline = (self._folder / name / PIPELINE).is_file()
+        path = self.find_run(name, file=PIPELINE) if is_pipeline else self.find_run(name)
         return path, ["resume", str(path)]
 
     async def list_runs(self, _: Request) -> JSONResponse:
@@ -158,11 +158,11 @@ class _Studio:
             entry["task"] = entry["task"] and self.labels.find_present_name(entry["task"])
 
     async def get_run(self, request: Request) -> JSONResponse:
-        return JSONResponse(await run_in_threadpool(runs.read_details, self._find_run(request.query_params["name"])))
+        return JSONResponse(await run_in_threadpool(runs.read_details, self.find_run(request.query_params["name"])))
 
     def dashboard(self, request: Request) -> JSONResponse:
         """Return one or more runs together with the charts in which they are drawn."""
-        paths = [self._find_run(name) for name in request.query_params.getlist("name")]
+        paths = [self.find_run(name) for name in request.query_params.getlist("name")]
         entries = [runs.summarise_run(path, self._folder) | runs.read_details(path) for path in paths]
         self._name_tasks(entries)
         for entry in entries:
@@ -172,10 +172,10 @@ class _Studio:
     def get_samples(self, request: Request) -> JSONResponse:
         query = request.query_params
         step = int(query["step"]) if "step" in query else None
-        return JSONResponse(read_responses(self._find_run(query["name"]), query.get("source"), step))
+        return JSONResponse(read_responses(self.find_run(query["name"]), query.get("source"), step))
 
     def get_log(self, request: Request) -> JSONResponse:
-        return JSONResponse({"text": runs.read_log(self._find_run(request.query_params["name"]) / "train.log")})
+        return JSONResponse({"text": runs.read_log(self.find_run(request.query_params["name"]) / "train.log")})
 
     async def stop(self, request: Request) -> JSONResponse:
         stop(self._find_resumable((await request.json())["name"])[0])
@@ -188,7 +188,7 @@ class _Studio:
     async def report(self, request: Request) -> HTMLResponse:
         from fairlead.results.report import build_report
 
-        paths = [self._find_run(name) for name in request.query_params.getlist("name")]
+        paths = [self.find_run(name) for name in request.query_params.getlist("name")]
         out = self._folder / ".studio" / "report.html"
         await run_in_threadpool(build_report, paths, out, studio_url="/#/runs")
         return HTMLResponse(out.read_text("utf-8"))

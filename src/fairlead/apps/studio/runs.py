@@ -26,6 +26,7 @@ from fairlead.results.diagnostics.runs import (
     get_total_seconds,
     parse_estimates,
 )
+from fairlead.results.diagnostics.voting import offers_votes
 from fairlead.results.diagnostics.wording import describe_verdict
 from fairlead.results.report.alarm_rows import get_alarm_details, get_alarm_title
 from fairlead.results.report.page import format_setting
@@ -200,6 +201,7 @@ def summarise_run(run: Path, folder: Path) -> Row:
     """Return the entry of one run for the list of runs in ``folder``."""
     manifest = read_json(run / "manifest.json")
     summary = read_json(run / "summary.json")
+    recipe = read_recipe(run)
     latest = {name: value for row in _read_last_rows(run / "metrics.jsonl") for name, value in row.items()}
     algorithm = manifest.get("algorithm", "")
     step = latest.get("step") or 0
@@ -229,10 +231,11 @@ def summarise_run(run: Path, folder: Path) -> Row:
         seconds=seconds,
         numbers=dict(list(numbers.items())[:3]),
         model=role if (run / "model").is_dir() else None,
-        base_model=as_mapping(read_recipe(run).get("model")).get("path"),
-        task=_find_task(read_recipe(run), folder),
+        base_model=as_mapping(recipe.get("model")).get("path"),
+        task=_find_task(recipe, folder),
         objective=list(map(as_text, as_list(manifest.get("objective")))),
         verdict=verdict,
+        offers_votes=status == "finished" and offers_votes(recipe, manifest, summary),
         result=(verdict and verdict["short"]) or latest_result,
     )
 

@@ -118,7 +118,7 @@ class TaskRoutes:
     async def next(self, request: Request) -> JSONResponse:
         body = await request.json()
         item = self.labels.next(body["task"], get_person(request, body), self._rng)
-        return JSONResponse(None if item is None else _present_item(asdict(item)))
+        return JSONResponse(None if item is None else present_item(asdict(item)))
 
     async def vote(self, request: Request) -> JSONResponse:
         """Store a label and return the next comparison. With ``replace``, the person's earlier label is withdrawn."""
@@ -144,7 +144,7 @@ class TaskRoutes:
         person = get_person(request, query)
         offset = int(query.get("offset", 0))
         total, items = self.labels.list_history(query["task"], person, only_skipped="skipped" in query, offset=offset)
-        return JSONResponse({"total": total, "items": [_present_item(item) for item in items]})
+        return JSONResponse({"total": total, "items": [present_item(item) for item in items]})
 
     def quality(self, request: Request) -> JSONResponse:
         return JSONResponse(outcome.measure_quality(self.labels, request.query_params["task"]))
@@ -233,7 +233,7 @@ def _split_names(names: str | None) -> list[str]:
     return [name.strip() for name in (names or "").split(",") if name.strip()]
 
 
-def _present_item(item: dict[str, Any]) -> dict[str, Any]:
+def present_item(item: dict[str, Any]) -> dict[str, Any]:
     """Add a comparison's rendered Markdown, and remove the model names, which would bias the labeller."""
     prompt = item["prompt"]
     turns = [prompt] if isinstance(prompt, str) else [turn.get("content") or "" for turn in prompt]

@@ -25,6 +25,7 @@ from fairlead.results.diagnostics.runs import (
     get_total_seconds,
     read_run,
 )
+from fairlead.results.diagnostics.voting import format_vote_command, offers_votes
 from fairlead.results.diagnostics.wording import format_brief_verdict, format_verdict
 from fairlead.results.report.samples import extract_prompts
 from fairlead.results.tracking import RunDirectory
@@ -61,7 +62,10 @@ def format_brief_summary(folder: Path) -> str:
     """Summarise a pipeline's result: its time, its verdict, two examples and the next command."""
     run = read_run(folder)
     verdict = format_brief_verdict(as_mapping(run.summary.get("verdict")), _list_changed_responses(folder))
-    return "\n".join([*_format_model(run), escape_control_characters(verdict)])
+    lines = [*_format_model(run), escape_control_characters(verdict)]
+    if offers_votes(run.recipe, run.manifest, run.summary):
+        lines.append(f"  Judge it yourself: {format_vote_command(folder)}")
+    return "\n".join(lines)
 
 
 def _list_changed_responses(folder: Path) -> list[Row]:
@@ -230,6 +234,8 @@ def _format_next_commands(run: Run, line_width: int) -> Iterator[str]:
             (f"fairlead chat {path}", "chat with the model"),
             (f"fairlead evaluate {path}{option}", "compare its responses with the starting model's"),
         ]
+        if offers_votes(run.recipe, run.manifest, run.summary):
+            commands.append((format_vote_command(_find_best_run(run)), "judge it yourself in a few blind votes"))
 
     if not (run.path / "report.html").is_file():
         commands.append(

@@ -1,4 +1,4 @@
-// The form for labelling one comparison, which the Label and Review pages share.
+// The form for labelling one comparison, which the pages for labels, reviews and blind votes share.
 import { button, element, fill, markdown, note, plainText, promptImages, row, truncatedBadge } from "./common.js";
 
 export const OTHER_CHOICES = { tie: "Equally good", bad: "Both bad", skip: "Skip" };
@@ -13,7 +13,8 @@ function renderText(text, html) {
 }
 
 // Returns the form and a function that submits a choice. `onVote` receives the fields of the label.
-export function comparisonForm(item, onVote, { hasShortcuts = false, extraButtons = [] } = {}) {
+// With `isVoteOnly`, it offers only the responses and a tie.
+export function comparisonForm(item, onVote, { hasShortcuts = false, isVoteOnly = false, extraButtons = [] } = {}) {
   const edited = element("textarea", { rows: 3, "aria-label": "Your response" }, item.edited);
   const reason = element("input", { class: "wide", value: item.reason, placeholder: "Reason (optional)", "aria-label": "Reason" });
   const vote = (choice) =>
@@ -41,7 +42,7 @@ export function comparisonForm(item, onVote, { hasShortcuts = false, extraButton
       choiceButton(index + 1, "This one is better", index, { class: "main" }),
     ),
   );
-  const otherChoices = Object.entries(SHORTCUTS).map(([key, choice]) => choiceButton(key, OTHER_CHOICES[choice], choice));
+  const otherChoices = Object.entries(isVoteOnly ? { t: "tie" } : SHORTCUTS).map(([key, choice]) => choiceButton(key, OTHER_CHOICES[choice], choice));
   const rawSwitch = element("input", { type: "checkbox", checked: showsRawText(), onchange: () => {
     localStorage.setItem("raw", rawSwitch.checked);
     redraws.forEach((redraw) => redraw());
@@ -50,9 +51,9 @@ export function comparisonForm(item, onVote, { hasShortcuts = false, extraButton
   const node = element("div", {},
     element("div", { class: "question" }, prompt),
     element("div", { class: "answers" }, responses),
-    element("div", { class: "row choices" }, otherChoices, extraButtons, reason),
+    element("div", { class: "row choices" }, otherChoices, extraButtons, !isVoteOnly && reason),
     row(
-      element("details", { class: "inner wide", open: Boolean(item.edited) },
+      !isVoteOnly && element("details", { class: "inner wide", open: Boolean(item.edited) },
         element("summary", {}, "Write a better response"), edited, note("It is saved with your next choice and can be used for SFT."),
       ),
       element("label", { class: "switch small" }, rawSwitch, "Show raw text"),

@@ -120,6 +120,7 @@ function settingsViewer() {
   return { node: section("Settings", [row(filter), rows]), update: (value) => ((settings = value), render()) };
 }
 
+const voteLink = (name) => element("a", { class: "button", href: `#/vote/${encodeURIComponent(name)}` }, "Vote blindly");
 const reportLink = (names) => element("a", { class: "button", href: `/report?${query({ name: names })}` }, "Full report");
 
 export async function showRun(view, name, signal) {
@@ -134,7 +135,7 @@ export async function showRun(view, name, signal) {
     if (!header.isConnected) fill(view, header, stages, verdict, alarms, board.charts, evaluation, samples.node, board.more, settings.node, log.node);
     const details = [run.algorithm.toUpperCase(), shortModelName(run), describeProgress(run), run.status !== "running" && run.seconds && formatDuration(run.seconds), formatDate(run.created), taskLink(run)];
     fill(facts, statusLabel(run), details.filter(Boolean).map((text) => element("span", {}, text)));
-    fillIfChanged(actions, [run.status, run.model], () => [runAction(run), reportLink([name])]);
+    fillIfChanged(actions, [run.status, run.model, run.offers_votes], () => [run.offers_votes && voteLink(name), runAction(run), reportLink([name])]);
     fillIfChanged(stages, run.stages, () => stageLinks(run));
     fillIfChanged(evaluation, run.evaluation, () => evaluationSection(run));
     fill(verdict, verdictCard(run));

@@ -8,6 +8,7 @@ import { showReview } from "./review.js";
 import { showComparison, showRun } from "./run.js";
 import { showRuns } from "./runs.js";
 import { showTasks } from "./tasks.js";
+import { showVoting } from "./vote.js";
 
 let currentPage = new AbortController();
 
@@ -15,6 +16,7 @@ function openPage(view, [page, ...path], search, signal) {
   if (page === "new") return showNewRun(view);
   if (page === "chat") return showChat(view, decodeURIComponent(search), signal);
   if (page === "compare") return showComparison(view, new URLSearchParams(search).getAll("name"), signal);
+  if (page === "vote") return showVoting(view, path.join("/"), signal);
   if (page !== "label") return path.length ? showRun(view, path.join("/"), signal) : showRuns(view, signal);
   if (!path.length) return showTasks(view);
   if (path[1] === "results") return showResults(view, path[0], signal);
@@ -31,7 +33,7 @@ async function navigate() {
   try {
     const path = (route || (user.name ? "label" : "runs")).split("/").map(decodeURIComponent);
     for (const link of document.querySelectorAll("header nav a")) {
-      link.ariaCurrent = link.hash === `#/${["compare", "new"].includes(path[0]) ? "runs" : path[0]}` ? "page" : null;
+      link.ariaCurrent = link.hash === `#/${["compare", "new", "vote"].includes(path[0]) ? "runs" : path[0]}` ? "page" : null;
     }
     await openPage(view, path, search, signal);
   } catch (error) {

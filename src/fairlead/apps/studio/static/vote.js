@@ -1,0 +1,52 @@
+// The page on which a person votes blindly between a run's model and its starting model.
+import { button, element, fill, guarded, isTyping, note, query, request, row, showError } from "./common.js";
+import { comparisonForm, withKey } from "./comparison.js";
+import { runUrl } from "./runs.js";
+
+const KEYS = { 1: 0, 2: 1, t: "tie" };
+const TONES = { improved: "good", worse: "bad" };
+
+export async function showVoting(view, name, signal) {
+  let form = null;
+  let isSaving = false;
+  const [content, counter] = [element("div"), element("p", { class: "small", "aria-live": "polite" })];
+  fill(view,
+    element("div", { class: "page-header" }, element("h1", {}, `Blind votes on ${name}`), row(element("a", { class: "button", href: runUrl(name) }, "Back to the run"))),
+    note("One response is from before training and one from after it, in random order. Voting stops as soon as the result is clear."),
+    counter,
+    content,
+  );
+
+  async function send(action, fields = {}) {
+    if (isSaving) return;
+    isSaving = true;
+    try {
+      show(await request(`/api/ballot/${action}`, { name, ...fields }));
+    } finally {
+      isSaving = false;
+    }
+  }
+
+  function show({ item, done, total, votes, is_final: isFinal, problem, command }) {
+    const undoButton = button(withKey("u", "Undo"), () => send("undo"), { disabled: !done });
+    form = item && comparisonForm(item, (label) => send("vote", label), { hasShortcuts: true, isVoteOnly: true, extraButtons: [undoButton] });
+    counter.textContent = item ? `Pair ${done + 1} of at most ${total}` : "";
+    if (form) return fill(content, form.node);
+    if (votes) {
+      return fill(content, element("section", { class: `verdict card ${TONES[votes.result] ?? "neutral"}` },
+        element("p", {}, votes.text),
+        !isFinal && element("p", {}, "No pair is left. To continue with other prompts: ", element("code", {}, `${command} --prompts FILE`)),
+      ));
+    }
+    fill(content, element("div", { class: "notice card" }, element("p", {}, problem ?? "Both models are responding to the held-out prompts. The first pair will appear here.")));
+    const refresh = () => request(`/api/ballot?${query({ name })}`).then(show, (error) => showError(error.message));
+    if (!problem) setTimeout(() => signal.aborted || refresh(), 1000);
+  }
+
+  addEventListener("keydown", (event) => {
+    if (isTyping(event) || !form) return;
+    if (event.key === "u") guarded(() => send("undo"))(event);
+    else if (event.key in KEYS) guarded(() => form.vote(KEYS[event.key]))(event);
+  }, { signal });
+  await send("open");
+}

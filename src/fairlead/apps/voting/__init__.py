@@ -1,0 +1,1 @@
+"""Blind votes between a run's model and its starting model, for `fairlead compare --vote` and the studio."""

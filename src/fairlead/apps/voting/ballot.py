@@ -1,0 +1,164 @@
+"""Stores the pairs of responses and the votes on them, and adds their result to the run's verdict.
+
+The terminal and the studio share one file per model, so a person can begin in one and continue in the other.
+"""
+
+from __future__ import annotations
+
+import random
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import TypeAdapter, ValidationError
+
+from fairlead.errors import ConfigError, RunError
+from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.results.diagnostics.outcome import Result, Votes, read_verdict
+from fairlead.results.diagnostics.sequential import MAX_VOTES, decide_votes
+from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.results import get_run_folder
+from fairlead.run.afterwards.revision import store_verdict
+from fairlead.utils.files import acquire
+
+FOLDER = "votes"
+Winner = Literal["before", "after", "tie"]
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    text: str
+    finished: bool
+
+
+@dataclass(slots=True)
+class Pair:
+    key: str
+    """Pairs with the same key are the same question, which gets only one vote."""
+    prompt: Any
+    """A string or a list of messages."""
+    before: Response
+    after: Response
+    # Each pair tosses its own coin, so that a person's preference for one side favours neither model.
+    is_after_first: bool = field(default_factory=lambda: random.SystemRandom().random() < 0.5)
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+    winner: Winner | None = None
+
+    @property
+    def is_identical(self) -> bool:
+        return self.before.text.strip() == self.after.text.strip()
+
+    @property
+    def shown(self) -> tuple[Response, Response]:
+        return (self.after, self.before) if self.is_after_first else (self.before, self.after)
+
+
+@dataclass(slots=True)
+class Ballot:
+    """The pairs in the order in which they are shown."""
+
+    pairs: list[Pair]
+    options: dict[str, Any] = field(default_factory=dict[str, Any])
+    """The options of the command that sampled the latest pairs."""
+
+    @property
+    def voted(self) -> list[Pair]:
+        return [pair for pair in self.pairs if pair.winner is not None]
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the test has decided or reached its limit, so that further pairs would change nothing."""
+        return self.count_votes().result is not Result.UNCHANGED or len(self.voted) >= MAX_VOTES
+
+    @property
+    def remaining(self) -> list[Pair]:
+        """The pairs that may still be shown."""
+        if self.is_final:
+            return []
+        unvoted = [pair for pair in self.pairs if pair.winner is None and not pair.is_identical]
+        return unvoted[: MAX_VOTES - len(self.voted)]
+
+    def replace_unvoted(self, pairs: Sequence[Pair]) -> None:
+        """The votes stay, because starting again after bad ones would be a second chance at a false result."""
+        by_key = {pair.key: pair for pair in self.voted}
+        for pair in pairs:
+            by_key.setdefault(pair.key, pair)
+        self.pairs = list(by_key.values())
+
+    def vote(self, pair_id: str, choice: int | str) -> None:
+        """Vote on the next pair. ``choice`` is the position of the better response, 0 or 1, or "tie"."""
+        pair = next(iter(self.remaining), None)
+        if pair is None or pair.id != pair_id:
+            raise ConfigError("the voting has moved on in another window", hint="reload the page or repeat the command")
+        if choice not in (0, 1, "tie"):
+            raise ConfigError(f"invalid choice {choice!r}", hint="use 0, 1 or tie")
+
+        position_of_after = 0 if pair.is_after_first else 1
+        if choice == "tie":
+            pair.winner = "tie"
+        else:
+            pair.winner = "after" if choice == position_of_after else "before"
+
+    def undo(self) -> None:
+        """Withdraw the last vote, if there is one. Once the result has been shown, a new vote would not be blind."""
+        if self.voted and self.remaining:
+            self.voted[-1].winner = None
+
+    def count_votes(self) -> Votes:
+        winners = [pair.winner for pair in self.pairs]
+        wins, losses, ties = winners.count("after"), winners.count("before"), winners.count("tie")
+        result = decide_votes(wins, losses)
+
+        conclusion = {
+            Result.IMPROVED: "prefer the trained model",
+            Result.WORSE: "prefer the starting model",
+            Result.UNCHANGED: "are undecided",
+        }[result]
+        text = f"Blind votes {conclusion}: {wins} for the trained model, {losses} against it and {ties} tied."
+        if num_identical := sum(pair.is_identical for pair in self.pairs):
+            text += f" The responses were identical for {num_identical} of {len(self.pairs)} prompts."
+        return Votes(result, wins, losses, ties, text)
+
+
+class BallotFile:
+    """The ballot of a run. It is named after the weights, so votes never count for a model that replaced them."""
+
+    def __init__(self, run: Path) -> None:
+        self.run = get_run_folder(run)
+        weights = weights_sha256(RunDirectory(self.run).model) if RunDirectory(self.run).recipe.is_file() else None
+        if weights is None:
+            raise RunError(f"{run} is not a finished run", hint="pass a folder that `fairlead train` or `align` wrote")
+        self._directory = RunDirectory(self.run / FOLDER)
+        self._path = self._directory.path / f"{weights[:16]}.json"
+
+    def read(self) -> Ballot:
+        """Return the ballot, which has no pairs until they have been sampled."""
+        if not self._path.is_file():
+            return Ballot([])
+        try:
+            return TypeAdapter(Ballot).validate_python(self._directory.read_json(self._path.name))
+        except (RunError, ValidationError) as error:
+            raise RunError(f"{self._path} is damaged", hint="restore it, or remove it to vote again") from error
+
+    @contextmanager
+    def edit(self) -> Iterator[Ballot]:
+        """Save the changes of the block. If no pair is left to show, the result becomes part of the verdict."""
+        try:
+            self._directory.path.mkdir(exist_ok=True)
+            lock = (self._directory.path / ".lock").open("a", encoding="utf-8")
+        except OSError as error:
+            raise RunError(f"cannot save votes in {self.run}: {error.strerror}", hint="make it writable") from error
+
+        with lock:
+            acquire(lock, wait=True)
+            ballot = self.read()
+            yield ballot
+            self._directory.write_json(self._path.name, asdict(ballot))
+
+            verdict = read_verdict(self.run)
+            if ballot.voted and not ballot.remaining and verdict.votes != ballot.count_votes():
+                verdict.votes = ballot.count_votes()
+                store_verdict(self.run, verdict)
