@@ -158,14 +158,14 @@ def test_a_run_with_presets_gets_one_notice_wherever_its_upgrade_is_killed(relea
     run = RunDirectory(Path("runs/presets-stopped"))
     originals = {file.with_suffix(f".original{file.suffix}"): file.read_bytes() for file in (run.recipe, run.manifest)}
     recipe, manifest = run.read_recipe(), run.read_manifest()
-    replace, allowed = RunDirectory._replace, iter(range(num_writes))
+    replace, allowed = RunDirectory.write_bytes, iter(range(num_writes))
 
     def replace_until_killed(directory, *args):
         next(allowed)
         replace(directory, *args)
 
     with monkeypatch.context() as patch, suppress(StopIteration):
-        patch.setattr(RunDirectory, "_replace", replace_until_killed)
+        patch.setattr(RunDirectory, "write_bytes", replace_until_killed)
         run.store_upgrade()
     assert (run.read_recipe(), run.read_manifest()) == (recipe, manifest)
 
