@@ -21,7 +21,7 @@ MODULES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"__version__"},
-    {"utils.sanitize"},
+    {"utils.sanitize", "utils.credentials"},
     {"errors", "utils.messages", "utils.system", "utils.label_parsing", "utils.words"},
     {"utils.devices"},
     {"utils"},

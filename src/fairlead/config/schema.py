@@ -19,6 +19,8 @@ from fairlead.config.model_section import ModelSection
 from fairlead.config.section import Section
 from fairlead.types.settings import CommonSettings, Defect
 
+SYSTEM_PROMPT_KEY = "fairlead_system_prompt"
+"""The entry of tokenizer_config.json that stores `data.system_prompt`."""
 MAX_CHECK_PROMPTS = 128
 
 

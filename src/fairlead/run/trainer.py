@@ -47,6 +47,7 @@ from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
 from fairlead.types import Observer, Progress, Ranks, Sink
 from fairlead.utils import devices, messages
+from fairlead.utils.credentials import mask_settings
 
 
 def ignore_message(_: str) -> None:
@@ -351,7 +352,7 @@ def _load_checkpoint(directory: RunDirectory, state: RunState, ranks: Ranks, rep
 
 
 def _open_sinks(directory: RunDirectory, recipe: Recipe) -> list[Sink]:
-    settings = flatten(recipe.model_dump(mode="json"))
+    settings = flatten(mask_settings(recipe.model_dump(mode="json")))
     tracking = recipe.tracking
     name = directory.path.name
     return [

@@ -11,11 +11,12 @@ import platform
 import re
 import secrets
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path, PureWindowsPath
 from typing import IO
 
+from fairlead.errors import ConfigError
 from fairlead.utils import messages, system
 
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP)
@@ -24,6 +25,16 @@ MIN_REMEMBERED_BYTES = 1 << 26
 """The hash of a file of at least this size is kept in the user's cache."""
 SETTLING_SECONDS = 2.0
 """A file system may give two changes within this time the same timestamp."""
+
+
+def refuse_overwrite(path: Path, option: str = "--out", *, is_own: Callable[[bytes], bool] | None = None) -> None:
+    """Raise ConfigError if a command's output exists, unless ``is_own`` recognises content that it may replace."""
+    if path.exists() and not (is_own is not None and path.is_file() and is_own(path.read_bytes())):
+        raise ConfigError(f"{path} already exists", hint=f"choose a different {option}, or remove the file")
+
+
+def is_own_page(content: bytes) -> bool:
+    return re.search(rb"<title>[^<]*fairlead", content, re.IGNORECASE) is not None
 
 
 @contextmanager

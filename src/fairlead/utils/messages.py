@@ -16,12 +16,15 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TextIO
 
+from fairlead.utils.credentials import find_credentials, hide_credentials
+
 VERBOSE_VARIABLE = "FAIRLEAD_VERBOSE"
 """The environment variable through which `--verbose` reaches the processes that a command starts."""
 MAX_WIDTH = 120
 _COMMAND = re.compile(r"(^|: )\s*(\S*fairlead|torchrun) ")
 
 _log_files: list[Path] = []
+_credentials: set[str] = set()
 _shown: ContextVar[set[str] | None] = ContextVar("shown", default=None)
 
 
@@ -112,11 +115,16 @@ def warn(text: str, *args: object) -> None:
     log(WarningText(text % args if args else text))
 
 
+def hide_in_log_files(settings: object) -> None:
+    """Keep the credentials in a recipe out of all log files from now on. Users attach those to bug reports."""
+    _credentials.update(find_credentials(settings))
+
+
 def record(text: str) -> None:
     """Append a message to the active log files without showing it. A file that cannot be written is skipped."""
     for path in _log_files:
         with suppress(OSError), path.open("a", encoding="utf-8", errors="backslashreplace") as file:
-            file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')}  {text}\n")
+            file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')}  {hide_credentials(text, _credentials)}\n")
 
 
 @contextmanager

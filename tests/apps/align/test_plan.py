@@ -105,8 +105,8 @@ def test_a_base_model_gets_sft_first(plan, model):
     [
         ("pairs", 48, {}, (30, 30)),
         ("pairs", 200, {}, (40, 40)),
-        ("pairs", 3000, {}, (100, 180)),
-        ("thumbs", 300, {}, (32, 60)),
+        ("pairs", 3000, {}, (100, None)),
+        ("thumbs", 300, {}, (32, None)),
         ("pairs", 200, {"train.steps": 7}, (7, 7)),
         ("pairs", 200, {"dpo.train.epochs": 2}, (40, None)),
     ],

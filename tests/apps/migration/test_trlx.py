@@ -351,7 +351,7 @@ def test_an_existing_file_is_not_overwritten(command: Command, tmp_path: Path) -
     source = tmp_path / "config.json"
     source.write_text(json.dumps(OPT))
     code, _, err = command("import", "trlx", source, "--out", source)
-    assert code == 2 and "exists already" in err
+    assert code == 2 and "already exists" in err
     assert json.loads(source.read_text()) == OPT
 
 

@@ -76,7 +76,7 @@ def test_a_trl_style_function_is_called_as_in_trl() -> None:
     ]
 
 
-def test_none_from_a_trl_function_adds_nothing_to_a_sum_and_an_unscored_sample_is_neutral() -> None:
+def test_none_from_a_trl_function_gives_no_advantage_alone_or_in_a_sum() -> None:
     def digits(completions, **kwargs):
         return [float(text) if text.isdigit() else None for text in completions]
 
@@ -85,7 +85,7 @@ def test_none_from_a_trl_function_adds_nothing_to_a_sum_and_an_unscored_sample_i
 
     rollouts = [_make_rollout("why?", text) for text in ("4", "so", "?", "7")] + [_make_rollout("how?", "100")]
     both = _score([digits, words], *rollouts)
-    assert both.values == (4.0, 1.0, 4.0, 7.0, 100.0) and both.missing == (2,)
+    assert both.values == (5.0, 6.5, 6.5, 8.0, 101.0) and both.missing == (2,)
     assert _score(digits, *rollouts).values == (4.0, 5.5, 5.5, 7.0, 100.0)
 
 

@@ -112,5 +112,5 @@ def test_text_and_names_reach_the_stages_of_align_unchanged():
 def test_a_command_never_writes_over_the_file_that_it_reads(command):
     rows = Path("rows.jsonl").read_bytes()
     result = CliRunner().invoke(app, [*command, "rows.jsonl", "--out", "./rows.jsonl"])
-    assert "is also the input" in str(result.exception)
+    assert "already exists" in str(result.exception)
     assert Path("rows.jsonl").read_bytes() == rows

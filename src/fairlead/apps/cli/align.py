@@ -10,8 +10,8 @@ import typer
 import yaml
 
 from fairlead.apps.cli.output import AsJson, Ranks, Verbose, print_result
-from fairlead.errors import ConfigError
 from fairlead.utils import messages
+from fairlead.utils.files import refuse_overwrite
 
 
 def align(
@@ -44,8 +44,7 @@ def align(
     plan = plan_alignment(dict(map(parse_override, settings or [])))
     if save_plan is not None:
         text = yaml.safe_dump(plan, sort_keys=False, allow_unicode=True)
-        if save_plan.exists() and not (save_plan.is_file() and save_plan.read_bytes() == text.encode()):
-            raise ConfigError(f"{save_plan} exists already", "choose another --save-plan, or remove it")
+        refuse_overwrite(save_plan, "--save-plan", is_own=lambda content: content == text.encode())
         RunDirectory(save_plan.parent).write_text(save_plan.name, text)
     if dry_run:
         text = messages.wrap(format_plan(plan, in_full=True), sys.stdout)

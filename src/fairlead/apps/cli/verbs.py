@@ -38,6 +38,7 @@ from fairlead.apps.cli.trained import chat, compare, export, merge, push, serve,
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.run.start import import_trainer
 from fairlead.utils import messages, system
+from fairlead.utils.files import is_own_page, refuse_overwrite
 
 if TYPE_CHECKING:
     from fairlead.run.train import RunResult
@@ -236,6 +237,8 @@ def inspect(
     from fairlead.apps.inspection import inspect as run
     from fairlead.data.stats.show import print_inspection, print_sections, write_page
 
+    if html is not None:
+        refuse_overwrite(html, "--html", is_own=is_own_page)
     if model_only and data_only:
         raise ConfigError("--model-only and --data-only leave nothing to inspect", "give one of them")
     result = run(
@@ -346,8 +349,8 @@ def import_(
     """
     from fairlead.apps.migration import import_config
 
-    if out is not None and out.exists():
-        raise ConfigError(f"{out} exists already", "choose another --out, or remove it")
+    if out is not None:
+        refuse_overwrite(out)
     imported = import_config(toolkit, file, trainer)
     if out is not None:
         out.write_text(imported.text, "utf-8")

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,8 @@ from fairlead.run.interventions.objective import preview_job, preview_objective
 from fairlead.utils import messages, system
 from fairlead.utils.files import move
 
+REPLACED = "_replaced"
+"""The folder of a pipeline that keeps the trained stages which were run again."""
 _OMITTED_LOCK = threading.Lock()
 
 
@@ -90,8 +93,8 @@ def run_pipeline(
 
     ``source`` is a file, the name of a built-in pipeline or a mapping. ``settings`` override its values, as in
     `train`. Up to ``jobs`` independent stages run concurrently. With ``ranks``, each training stage runs in that many
-    processes, one for each GPU. A stage whose inputs have changed is run again, which replaces its result. With
-    ``overwrite=False``, that is an error if it has a model or a checkpoint.
+    processes, one for each GPU. A stage whose inputs have changed is run again, which replaces its result. If it
+    has a model or a checkpoint, it is first moved to `_replaced/`. With ``overwrite=False``, that is an error.
     ``folder`` replaces the location that the file gives, and ``say`` receives each progress message.
 
     All stages are validated before the first one starts. After a failure or an interruption, call the function again
@@ -227,8 +230,8 @@ class _Execution:
         self._withdraw_summary()
         self.data.hold(task)
         resumes = bool(old_marker) and not old_marker.get("output") and can_resume(task, has_same_inputs=unchanged)
-        if not resumes:
-            _discard(stage, is_owned=bool(old_marker) and not stage.folder.is_symlink())
+        if not resumes and (kept := _discard(stage, is_owned=bool(old_marker) and not stage.folder.is_symlink())):
+            log(f"the earlier run is kept in {kept}")
 
         partial_results = [*run.path.glob("**/checkpoints/step-*"), *run.path.parent.glob(f".{stage.result.name}.*/")]
         status = "continued" if resumes and partial_results else "ran"
@@ -347,8 +350,11 @@ def _read_result(stage: PipelineStage) -> dict[str, Any]:
     return read_json(stage.folder / "summary.json") | read_json(stage.folder / REVISED_FILE)
 
 
-def _discard(stage: PipelineStage, *, is_owned: bool) -> None:
-    """Remove an outdated stage's folder. It is renamed first, so a kill never leaves it partly deleted."""
+def _discard(stage: PipelineStage, *, is_owned: bool) -> Path | None:
+    """Remove an outdated stage's folder. It is renamed first, so a kill never leaves it partly deleted.
+
+    A stage with a model or a checkpoint is only moved, and its new place is returned.
+    """
     folder = stage.folder
     if not is_owned:
         contents = [] if not folder.is_dir() else [path for path in folder.iterdir() if not path.name.startswith(".")]
@@ -358,9 +364,16 @@ def _discard(stage: PipelineStage, *, is_owned: bool) -> None:
             raise RunError(f"{folder} was not created by this pipeline", hint)
         if stage.result.is_file():
             raise RunError(f"{stage.result} was not created by this pipeline", hint)
-        return
+        return None
+
+    run = RunDirectory(folder)
+    is_trained = run.model.is_dir() or any(run.checkpoints.glob("step-*"))
     trash = folder.with_name(f".{folder.name}.removing")
+    if is_trained:
+        places = (stage.home / REPLACED / f"{stage.name.replace('/', '-')}-{number}" for number in count(1))
+        trash = next(place for place in places if not place.exists())
     try:
+        trash.parent.mkdir(exist_ok=True)
         if stage.verb in WRITES_FILE:
             stage.result.unlink(missing_ok=True)
         with RunDirectory(folder).lock():
@@ -368,7 +381,10 @@ def _discard(stage: PipelineStage, *, is_owned: bool) -> None:
                 folder.rename(trash)
         if system.IS_WINDOWS:  # It refuses to rename a folder while any process has the lock file open.
             move(folder, trash)
+        if is_trained:
+            return trash
         shutil.rmtree(trash)
+        return None
     except OSError as error:
         raise RunError(f"cannot remove {folder}: {error.strerror}", "remove it and run again") from error
 

@@ -14,6 +14,7 @@ from copy import copy
 from dataclasses import replace
 from typing import Any, Literal, get_args
 
+from fairlead.config.schema import SYSTEM_PROMPT_KEY
 from fairlead.data.rendering.chat import Chat
 from fairlead.data.rendering.conversations import EncodedRow, cut_conversation, get_opening, locate_turns
 from fairlead.data.rendering.drafts import (
@@ -54,8 +55,6 @@ from fairlead.types import (
 )
 
 LossOn = Literal["auto", "response", "assistant", "all"]
-SYSTEM_PROMPT_KEY = "fairlead_system_prompt"
-"""The entry of tokenizer_config.json that stores `data.system_prompt`."""
 END_TOKEN_KEY = "response_end_token"
 """The key in tokenizer_config.json that overrides the end token, for a model that cannot generate the template's."""
 _STRUCTURAL = ("bos_token", "eos_token", "pad_token", "unk_token", "sep_token", "cls_token", "mask_token")

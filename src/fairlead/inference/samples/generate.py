@@ -119,8 +119,6 @@ def generate(
     """
     out = Path(out)
     require_jsonl(out)
-    if out.exists():
-        raise ConfigError(f"{out} already exists", hint="choose a different --out, or remove the file")
     recipe = _build_recipe(str(model), settings)
     require_packages(recipe)
     options: GenerateSettings = recipe.settings

@@ -10,7 +10,7 @@ from typing import Any
 
 from fairlead.data.comparisons import read_items
 from fairlead.data.sources import write_jsonl
-from fairlead.errors import ConfigError, DataError
+from fairlead.errors import DataError
 from fairlead.evaluation.responses import as_text
 from fairlead.inference.samples.settings import require_jsonl
 from fairlead.results.tracking import ProgressLines
@@ -34,8 +34,6 @@ def label(
         ``out``, the name of the ``judge``, the number of ``pairs`` written, and the number ``dropped`` by reason.
     """
     require_jsonl(out)
-    if Path(out).exists():
-        raise ConfigError(f"{out} already exists", hint="choose a different --out, or remove the file")
     model = Judge(judge, model=judge_model, rubric=rubric)
     pairs = [(prompt, pair) for prompt, responses in read_items(os.fspath(file)) for pair in combinations(responses, 2)]
     if not pairs:

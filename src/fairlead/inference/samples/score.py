@@ -97,7 +97,7 @@ def score_file(
                 hint="score it without them, then keep the best with `fairlead select`",
             )
         return score_samples(reward, data, settings, out=out)
-    require_jsonl(out, data)
+    require_jsonl(out)
     recipe = _parse_settings(settings, min_score, top_share)
     tally = _Tally()
     reading = recipe.data

@@ -64,7 +64,7 @@ def score_samples(
     Raises:
         TrainingError: if the reward or a rule fails, or if every sample is discarded.
     """
-    require_jsonl(out, samples)
+    require_jsonl(out)
     recipe = parse_command_settings("score", settings, FilterSettings, RECIPE_SETTINGS)
     filters: FilterSettings = recipe.settings
     rows = read_samples(samples)

@@ -80,7 +80,7 @@ def select_file(scored: str | Path, settings: Settings = (), *, out: str | Path)
         TrainingError: if too many prompts have no sample left.
         DataError: if a row has no score, or all scores are equal.
     """
-    require_jsonl(out, scored)
+    require_jsonl(out)
     recipe = parse_command_settings("select", settings, SelectFileSettings, OTHERS)
     options: SelectFileSettings = recipe.settings
     if options.clean:

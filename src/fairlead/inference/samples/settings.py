@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ from fairlead.config import Recipe, Section
 from fairlead.config.files import parse_override, suggest
 from fairlead.config.resolve import load_recipe
 from fairlead.errors import ConfigError
+from fairlead.utils.files import refuse_overwrite
 
 Settings = Sequence[str] | Mapping[str, Any]
 """A list of `key=value` strings, or a mapping from dotted keys to values."""
@@ -34,11 +34,11 @@ def parse_command_settings(
     return load_recipe({"algorithm": verb, **start}, overrides, settings_of=lambda _: (verb, own)).recipe
 
 
-def require_jsonl(out: str | Path | None, source: object = None) -> None:
-    """Raise ConfigError unless ``out`` is None or the name of a JSON Lines file other than the command's ``source``."""
-    has_files = out is not None and isinstance(source, str | Path) and os.path.exists(out) and os.path.exists(source)
-    if has_files and os.path.samefile(str(out), str(source)):
-        raise ConfigError(f"{out} is also the input, which would be lost", hint="choose a different --out")
-    if out is not None and (Path(out).is_dir() or Path(out).suffix not in (".jsonl", ".ndjson")):
+def require_jsonl(out: str | Path | None) -> None:
+    """Raise ConfigError unless ``out`` is None or the name of a new JSON Lines file."""
+    if out is None:
+        return
+    if Path(out).is_dir() or Path(out).suffix not in (".jsonl", ".ndjson"):
         problem = "is a folder" if Path(out).is_dir() else "does not end in .jsonl"
         raise ConfigError(f"{out} {problem}", hint="the output is JSON Lines, so name it FILE.jsonl")
+    refuse_overwrite(Path(out))

@@ -13,6 +13,7 @@ from fairlead.config.files import parse_yaml
 from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.wording import format_for_card
 from fairlead.results.tracking.upgrade import rename_settings
+from fairlead.utils.credentials import mask_urls
 
 README = "README.md"
 _MAX_STAGES = 20
@@ -28,7 +29,13 @@ _SETTINGS = (
     "data.template",
     "data.max_length",
 )
-"""The general settings to list. The algorithm's own section is always listed in full."""
+"""The general settings to list."""
+_CHOICES = (
+    *("adaptive_kl", "collect", "combine", "divergence", "drop_responses", "engine", "head_init"),
+    *("importance_sampling_level", "kl_estimator", "length", "loss", "loss_agg_mode", "measure", "pace", "pairs"),
+    *("policy_loss", "reference", "reward_scaling", "rollout_size", "scale", "weighting"),
+)
+"""Of an algorithm's settings, a card lists the numbers, the switches and these. Others can hold a key or a rubric."""
 
 
 def write_card(
@@ -75,6 +82,7 @@ def _read(run: Path | None, name: str) -> dict[str, Any]:
 
 def _shorten_path(path: str) -> str:
     """Return a Hub ID unchanged, and shorten a local path to its last meaningful component."""
+    path = mask_urls(path)
     names = [name for name in Path(path).parts if name not in ("/", ".", "..")]
     is_path = path.startswith((".", "/", "~")) or Path(path).exists() or len(names) != 2
     if not is_path:
@@ -214,13 +222,16 @@ def _describe_method(recipe: Mapping[str, Any], manifest: Mapping[str, Any]) -> 
     settings: dict[str, Any] = {}
     for key in _SETTINGS:
         section, _, name = key.partition(".")
-        settings[key] = (recipe.get(section) or {}).get(name)
+        value = (recipe.get(section) or {}).get(name)
+        settings[key] = _shorten_path(value) if isinstance(value, str) and "/" in value else value
     if settings["train.steps"]:
         del settings["train.epochs"]  # train.steps overrides it.
     algorithm_section = next((name for name in recipe if name not in (*_GENERAL_SECTIONS, "optim", "train")), None)
-    settings |= {
-        f"{algorithm_section}.{name}": value for name, value in (recipe.get(algorithm_section or "") or {}).items()
-    }
+    for name, value in (recipe.get(algorithm_section or "") or {}).items():
+        if isinstance(value, int | float) or name in _CHOICES:
+            settings[f"{algorithm_section}.{name}"] = value
+        elif name in ("reward", "teacher") and value:
+            settings[f"{algorithm_section}.{name}"] = _name_source(value)
     settings.pop(f"{algorithm_section}.vllm_server_timeout", None)
     lines += [f"`{key}: {_format_value(value)}`" for key, value in settings.items() if value not in (None, {}, [])]
     if any("(kl_steering)" in line for line in manifest.get("objective", ())):
@@ -228,10 +239,20 @@ def _describe_method(recipe: Mapping[str, Any], manifest: Mapping[str, Any]) -> 
     return lines
 
 
+def _name_source(source: Any) -> str:
+    """Name a reward or a teacher without its address, its arguments or its rubric."""
+    if isinstance(source, list):
+        return " + ".join(map(_name_source, source))
+    if isinstance(source, Mapping):
+        if source.get("judge"):
+            return "an LLM judge"
+        name = _name_source(next(filter(None, map(source.get, ("path", "run", "function", "rule", "url"))), ""))
+        return name if source.get("weight", 1) == 1 else f"{source['weight']:g} * {name}"
+    return "a server" if "://" in source else _shorten_path(source)
+
+
 def _format_value(value: Any) -> str:
-    if isinstance(value, str):
-        return _shorten_path(value) if "/" in value else value
-    return json.dumps(value)
+    return value if isinstance(value, str) else json.dumps(value)
 
 
 def _format_settings(settings: Mapping[str, Any]) -> str:

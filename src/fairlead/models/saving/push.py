@@ -9,9 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from fairlead.config.schema import SYSTEM_PROMPT_KEY
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.models.loading.load import resolve_folder
 from fairlead.results.diagnostics.outcome import warn_if_unusable
+from fairlead.utils import messages
 
 EXPORT = "export.json"
 """The manifest that identifies a folder of GGUF files, which contains no transformers model."""
@@ -50,9 +52,17 @@ def push(
         )
     warn_if_unusable(folder)
     require_public_base(path)
+    _announce_system_prompt(path)
     with open_repository(path, repo_id, private=private, token=token) as (api, full_name):
         api.upload_folder(repo_id=full_name, folder_path=path, commit_message=message, revision=revision)
     return f"{api.endpoint}/{full_name}"
+
+
+def _announce_system_prompt(path: Path) -> None:
+    """A system prompt that all rows share is saved with the tokenizer, which the user may not expect."""
+    file = path / "tokenizer_config.json"
+    if file.is_file() and (text := json.loads(file.read_bytes()).get(SYSTEM_PROMPT_KEY)):
+        messages.warn(f"warning: the upload includes the system prompt of the training data: {text[:200]!r}")
 
 
 @contextmanager

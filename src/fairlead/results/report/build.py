@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path, PurePath
 from typing import Any
 
+from markupsafe import escape
+
 from fairlead.errors import RunError
 from fairlead.results.diagnostics.comparison import RunComparison, compare
 from fairlead.results.diagnostics.ranking import HIGHLIGHT_RULE, find_doubt, select_best_run
@@ -19,6 +21,7 @@ from fairlead.results.report.overoptimisation_view import check_overoptimisation
 from fairlead.results.report.page import render, write
 from fairlead.results.report.reward import reward_view
 from fairlead.results.report.table import build_comparison_tables
+from fairlead.utils.credentials import find_credentials, hide_credentials
 
 _PathLike = str | os.PathLike[str]
 
@@ -57,7 +60,10 @@ def build_report(
     context = _build_context(loaded, title or _choose_title(paths, loaded), before)
     context["studio_url"] = studio_url
     page = render("fairlead.results.report", "template.html", context)
-    return write(Path(out), page)
+
+    # Alarms and verdicts suggest commands, which repeat the settings of a reward.
+    credentials = find_credentials([run.recipe for run in loaded])
+    return write(Path(out), hide_credentials(page, {*credentials, *(str(escape(each)) for each in credentials)}))
 
 
 def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str, Any]:

@@ -17,11 +17,8 @@ from fairlead.images.markers import hide_markers
 from fairlead.images.store import list_thumbnails
 from fairlead.results.diagnostics.numbers import duration, interval, number, signed
 from fairlead.results.diagnostics.runs import as_text
-from fairlead.utils.files import atomic_write
+from fairlead.utils.files import atomic_write, is_own_page, refuse_overwrite
 from fairlead.utils.sanitize import escape_control_characters
-
-DATA_SUFFIXES = (".json", ".jsonl", ".yaml", ".log", ".safetensors")
-"""The kinds of files in a run, which a report reads."""
 
 
 def format_setting(value: object) -> str:
@@ -54,8 +51,7 @@ def _compile_template(package: str, template: str) -> Template:
 def write(out: Path, page: str) -> Path:
     """Write a page atomically and return its path. If ``out`` is a folder, the file is `report.html` inside it."""
     path = out / "report.html" if out.is_dir() else out
-    if path.suffix in DATA_SUFFIXES and path.exists():
-        raise RunError(f"{path} is not a page, and the report would replace it", "name a file that ends in .html")
+    refuse_overwrite(path, is_own=is_own_page)
     try:
         with atomic_write(path) as file:
             file.write(escape_control_characters(page).encode())

@@ -13,6 +13,7 @@ from fairlead.results.report.charts import Series
 from fairlead.results.report.main_charts import MAIN_CHARTS, NUM_MAIN_CHARTS
 from fairlead.results.report.page import format_setting
 from fairlead.results.report.samples import extract_prompts
+from fairlead.utils.credentials import mask_settings
 
 _MAX_SAMPLES = 12
 _MAX_RANKED = 24
@@ -151,7 +152,7 @@ def run_view(run: Run, index: int, max_points: int) -> Row:
         "rare": constant,
         "samples": _build_sample_tables(run),
         "results": parse_estimates(run.summary.get("metrics")),
-        "settings": flatten(run.recipe),
+        "settings": flatten(mask_settings(run.recipe)),
         "data": {
             split: counts for split, counts in as_mapping(manifest.get("data")).items() if isinstance(counts, dict)
         },

@@ -174,7 +174,7 @@ class TextReward:
         return RewardInputs.of(rollouts, self._renderer)
 
     def score_applicable(self, rollouts: Sequence[Rollout]) -> Scores:
-        """Samples to which the function does not apply get 0, which is what they add to a sum of rewards."""
+        """Samples to which the function does not apply get 0, and are listed in `Scores.missing`."""
         batch = self.build_inputs(rollouts)
         try:
             values = self._judge(batch)

@@ -46,8 +46,8 @@ from fairlead.rollout.rewards.settings import (
     model_paths,
     sources,
 )
-from fairlead.rollout.rewards.validate import fill_missing
-from fairlead.types import Prompt, Reward, Rollout, Scores
+from fairlead.rollout.rewards.validate import fill_missing, fill_unscored
+from fairlead.types import Prompt, Ranks, Reward, Rollout, Scores
 
 
 def open_reward(
@@ -163,6 +163,8 @@ class WeightedReward:
         results = [
             (reward.score_applicable if isinstance(reward, TextReward) else reward)(rollouts) for reward in self.rewards
         ]
+        # As 0, a missing score would be the best one of a negative reward, and the policy would learn to cause it.
+        results = [fill_unscored(scores, rollouts, Ranks()) if scores.missing else scores for scores in results]
         values = tuple(map(self._sum, zip(*(scores.values for scores in results), strict=True)))
         parts: dict[str, tuple[float, ...]] = {}
         for name, scores in zip(self._names, results, strict=True):

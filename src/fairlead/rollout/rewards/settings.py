@@ -221,7 +221,7 @@ class UrlSource(_Source):
 
     @property
     def called(self) -> str:
-        return self.name or urlsplit(self.url).netloc
+        return self.name or urlsplit(self.url).netloc.rpartition("@")[2]
 
 
 class JudgeSource(_Source):

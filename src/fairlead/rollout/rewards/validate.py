@@ -68,6 +68,10 @@ def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | Non
     if not any(ranks.gather(bool(scores.missing or failed))):
         return scores
 
+    return _cap_failures(fill_unscored(scores, rollouts, ranks), failed, ranks)
+
+
+def fill_unscored(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks) -> Scores:
     values = list(scores.values)
     prompt_keys = [keyed_hash(0, repr((rollout.prompt_ids, rollout.prompt.prompt))) for rollout in rollouts]
     local_scores = []
@@ -82,7 +86,7 @@ def fill_missing(scores: Scores, rollouts: Sequence[Rollout], ranks: Ranks | Non
             group = [value for _, value in batch_scores]
         if group and not math.isnan(values[index]):  # NaN marks a discarded response.
             values[index] = math.fsum(group) / len(group)
-    return _cap_failures(replace(scores, values=tuple(values)), failed, ranks)
+    return replace(scores, values=tuple(values))
 
 
 def _list_failures(rollouts: Sequence[Rollout], ranks: Ranks) -> list[int]:

@@ -156,6 +156,7 @@ def open_finished(
             raise RunError(error.message, hint=f"in Python, call {describe_follow_up(verb, directory)}") from error
 
         resolved, inputs = read_arguments(stored, {}, sources, reward, reward_tokenizer, (), episodes)
+        messages.hide_in_log_files(resolved.as_dict())
         with _load(directory, resolved.recipe, inputs, has_new_metric="metric" in tests) as run:
             yield run
 

@@ -7,8 +7,9 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from fairlead.config import Recipe
+from fairlead.config.schema import SYSTEM_PROMPT_KEY
 from fairlead.data.rendering.jinja import find_template_arguments, with_system_prompt
-from fairlead.data.rendering.render import SYSTEM_PROMPT_KEY, Renderer
+from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.templates import TEMPLATES
 from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import clip

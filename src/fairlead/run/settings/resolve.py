@@ -17,7 +17,7 @@ from fairlead.algorithms import get_settings_class
 from fairlead.config import AdapterSection
 from fairlead.config.automatic import AUTO, is_limit
 from fairlead.config.files import parse_override, read_mapping
-from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, load_recipe, set_value
+from fairlead.config.resolve import ResolvedRecipe, find_changed_keys, flatten, is_within, load_recipe, set_value
 from fairlead.errors import ConfigError, RunError
 from fairlead.results.diagnostics.callers import find_free_name
 from fairlead.results.tracking import RunDirectory
@@ -86,7 +86,12 @@ def list_example_task(resolved: ResolvedRecipe) -> dict[str, None]:
     its own.
     """
     values = {"data.path": resolved.recipe.data.path, f"{resolved.section}.reward": resolved.recipe.common.reward}
-    return {key: None for key, value in values.items() if value is not None and not resolved.is_chosen(key)}
+
+    def is_chosen(key: str) -> bool:
+        """A mapping has an origin for each of its keys."""
+        return any(resolved.is_chosen(each) for each in resolved.origins if is_within(each, key))
+
+    return {key: None for key, value in values.items() if value is not None and not is_chosen(key)}
 
 
 ADAPTER_SHAPE_SETTINGS = (
