@@ -223,7 +223,8 @@ def _load_or_sample(
     """Return one row per prompt, reusing the rows of an earlier call with the same model and settings."""
     prompts = [as_text(prompt.prompt) for prompt in plan.prompts]
     reward_name = "" if reward is None else describe_reward(reward)
-    identity = [run.path, weights_sha256(run.path), prompts, asdict(plan.sampling), plan.seed, reward_name]
+    weights = weights_sha256(run.directory.model if run.is_run else run.path)
+    identity = [run.path, weights, prompts, asdict(plan.sampling), plan.seed, reward_name]
     key = hashlib.sha256(json.dumps(identity, default=str).encode("utf-8", "surrogatepass")).hexdigest()[:16]
     path = folder / f"{run.name}-{key}.jsonl"
     # A function or a loaded model can change while its name stays the same.
