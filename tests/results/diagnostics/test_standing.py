@@ -53,6 +53,15 @@ def test_a_model_is_placed_by_the_kind_of_response_that_it_writes(good, bad, lab
     assert (unlearned.direction, unlearned.is_start_good, unlearned.is_model_good) == (-1, True, False)
 
 
+def test_a_change_does_not_count_if_the_responses_to_similar_prompts_say_the_opposite():
+    good, bad = PREFERENCES["brevity"]
+    check = build_check(good, bad)
+
+    standing = measure_standing(*draw_file(good, bad), check | {"preferred": check["model"]["greedy"]})
+
+    assert standing.change.is_below(0) and standing.direction == 0
+
+
 @pytest.mark.parametrize("labelling", [{"flipped": 0.5}, {"flipped": 0.35}, {"good_share": 1.0}])
 def test_labels_without_a_clear_pattern_give_no_standing(labelling):
     good, bad = PREFERENCES["an opening"]

@@ -9,6 +9,7 @@ import numpy as np
 
 from fairlead.results.diagnostics.classifier import Exchange, score_responses
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED, CheckRecord
+from fairlead.results.diagnostics.resemblance import compare_resemblance
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
 from fairlead.results.diagnostics.user_metric import MetricRecord, is_pass_or_fail
 
@@ -29,10 +30,12 @@ class Standing:
     change: Estimate
     subject: str = "The likeness to the good responses"
     is_share: bool = True
+    is_disputed: bool = False
+    """Whether the greedy responses have moved the other way, compared with the good responses to similar prompts."""
 
     @property
     def direction(self) -> int:
-        return find_direction(self.change)
+        return 0 if self.is_disputed else find_direction(self.change)
 
     @property
     def is_start_good(self) -> bool:
@@ -83,6 +86,11 @@ def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], recor
     positions = (own_scores - bad_scores.mean()) / (good_scores.mean() - bad_scores.mean())
     before, after = np.split(positions.clip(0, 1), 2)
     prompts = [each.prompt for each in model]
-    return Standing(
-        estimate_mean(before, prompts), estimate_mean(after, prompts), estimate_change(before, after, prompts)
+    change = estimate_change(before, after, prompts)
+
+    # The classifier has seen only the file's responses, and can misplace those of a start that resembles neither kind.
+    resemblance = compare_resemblance(
+        record["start"].get(GREEDY, []), record["model"].get(GREEDY, []), record.get("preferred", [])
     )
+    is_disputed = resemblance is not None and find_direction(resemblance) * find_direction(change) < 0
+    return Standing(estimate_mean(before, prompts), estimate_mean(after, prompts), change, is_disputed=is_disputed)
