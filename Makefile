@@ -1,4 +1,4 @@
-# `make demo` and `make test` need only Python 3.11 and make: both create .venv first if it is missing or out of date.
+# `make demo` and `make test` need only Python 3.13 or newer and make: both create .venv first if it is missing or out of date.
 # Pass options through ARGS, as in make test ARGS="tests/ops -k sigmoid". CONTRIBUTING.md describes the targets that
 # `make help` does not list.
 
@@ -25,7 +25,7 @@ PYTEST = .venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 help: ## list the main targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
 
-environment: ## create or update .venv (PYTHON=python3.12 chooses the interpreter)
+environment: ## create or update .venv (PYTHON=python3.13 chooses the interpreter)
 	@bash scripts/environment
 
 demo: ## run RLHF on a small chat model, as `fairlead demo rlhf` does

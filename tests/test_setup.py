@@ -24,7 +24,7 @@ def bare_machine(tmp_path: Path) -> Path:
     """Return a checkout whose path contains a space, next to a `bin` folder that contains only `TOOLS`."""
     checkout = tmp_path / "a checkout"
     (checkout / "scripts").mkdir(parents=True)
-    for name in ("pyproject.toml", "constraints.txt", "scripts/environment"):
+    for name in ("pyproject.toml", "constraints.txt", ".python-version", "scripts/environment"):
         shutil.copy(ROOT / name, checkout / name)
     bin_dir = tmp_path / "bin"
     bin_dir.mkdir()
@@ -88,24 +88,24 @@ def test_an_old_python_is_rejected_with_the_required_version_and_a_hint(
 ) -> None:
     install_fake_python(bare_machine.parent / "bin", "python3", "3.9.18")
     stderr = run_and_expect_failure(bare_machine)
-    assert "needs Python 3.11 or newer" in stderr
+    assert "needs Python 3.13 or newer" in stderr
     assert "python3 is 3.9.18" in stderr
-    assert "hint: install Python 3.11" in stderr
+    assert "hint: install Python 3.14" in stderr
 
 
 def test_a_missing_python_is_reported_with_the_names_that_were_tried(bare_machine: Path) -> None:
     stderr = run_and_expect_failure(bare_machine)
     assert "Found none" in stderr
-    assert "python3.11 python3.12 python3.13 python3 python" in stderr
+    assert "python3.14 python3.13 python3 python" in stderr
 
 
-def test_python_3_10_is_one_version_too_old(bare_machine: Path) -> None:
-    install_fake_python(bare_machine.parent / "bin", "python3", "3.10.14")
-    assert "python3 is 3.10.14" in run_and_expect_failure(bare_machine)
+def test_python_3_12_is_one_version_too_old(bare_machine: Path) -> None:
+    install_fake_python(bare_machine.parent / "bin", "python3", "3.12.3")
+    assert "python3 is 3.12.3" in run_and_expect_failure(bare_machine)
 
 
 def test_the_interpreter_named_by_the_user_is_the_only_one_tried(bare_machine: Path) -> None:
-    install_fake_python(bare_machine.parent / "bin", "python3.11", "3.11.9")
+    install_fake_python(bare_machine.parent / "bin", "python3.14", "3.14.2")
     install_fake_python(bare_machine.parent / "bin", "old", "3.8.1")
     assert "Found: old is 3.8.1." in run_and_expect_failure(bare_machine, PYTHON="old")
 
@@ -113,9 +113,9 @@ def test_the_interpreter_named_by_the_user_is_the_only_one_tried(bare_machine: P
 def test_a_python_without_venv_is_rejected_with_the_package_to_install(
     bare_machine: Path,
 ) -> None:
-    install_fake_python(bare_machine.parent / "bin", "python3", "3.12.3", has_venv=False)
+    install_fake_python(bare_machine.parent / "bin", "python3", "3.14.2", has_venv=False)
     stderr = run_and_expect_failure(bare_machine)
-    assert "python3 3.12.3" in stderr
+    assert "python3 3.14.2" in stderr
     assert "python3-venv" in stderr
 
 
@@ -124,20 +124,20 @@ def test_a_nearly_full_disk_is_rejected_with_the_free_and_required_space(
 ) -> None:
     bin_dir = bare_machine.parent / "bin"
     install_fake_python(bin_dir, "python3", "3.9.18")
-    install_fake_python(bin_dir, "python3.12", "3.12.3")
+    install_fake_python(bin_dir, "python3.13", "3.13.3")
     install_fake_df(bin_dir, free_gib=0.5)
     stderr = run_and_expect_failure(bare_machine)
-    assert "using python3.12 (3.12.3)" in stderr
-    assert "need about 4 GB" in stderr
+    assert "using python3.13 (3.13.3)" in stderr
+    assert "need about 8 GB" in stderr
     assert "512 MB are free" in stderr
     assert "hint: free some space" in stderr
 
 
 def test_an_environment_with_an_interrupted_install_is_recreated(bare_machine: Path) -> None:
     bin_dir = bare_machine.parent / "bin"
-    install_fake_python(bin_dir, "python3.11", "3.11.9")
+    install_fake_python(bin_dir, "python3.14", "3.14.2")
     (bare_machine / ".venv" / "bin").mkdir(parents=True)
-    install_fake_python(bare_machine / ".venv" / "bin", "python", "3.11.9")
+    install_fake_python(bare_machine / ".venv" / "bin", "python", "3.14.2")
     process = subprocess.Popen(["true"])
     process.wait()
     (bare_machine / ".venv.lock").symlink_to(str(process.pid))

@@ -21,11 +21,11 @@ jobs:
           - tests/end_to_end tests/demo
           - tests --ignore=tests/real_model --ignore=tests/end_to_end --ignore=tests/demo
     env:
-      PYTHON: python3.11
+      PYTHON: python
       TESTS: ${{ matrix.tests }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make slow ARGS="$TESTS"

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from fairlead.config import FilterSection
 from fairlead.data.formats import Notes, RecordType, recognise
@@ -52,10 +52,8 @@ MAX_NGRAM_PROMPTS = 10
 NUM_PROBE_RECORDS = 256
 """The number of records that `check_trainable` renders first. One usable record among them ends the check."""
 
-R = TypeVar("R", bound=Record)
 
-
-def apply_filters(records: Sequence[R], settings: FilterSection, counts: Counts) -> Sequence[R]:
+def apply_filters[R: Record](records: Sequence[R], settings: FilterSection, counts: Counts) -> Sequence[R]:
     """Return the records that pass the filters, in their original order. The first of several duplicates is kept.
 
     The other records are moved from kept to dropped in ``counts``. A record that occurs several times as the same

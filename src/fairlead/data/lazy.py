@@ -9,15 +9,12 @@ import operator
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from numpy.typing import NDArray
 
-T = TypeVar("T")
-U = TypeVar("U")
 
-
-class LazyList(Sequence[T]):
+class LazyList[T](Sequence[T]):
     """A read-only sequence whose item ``index`` is ``get(index)``. A slice is a plain list."""
 
     def __init__(self, length: int, get: Callable[[int], T]) -> None:
@@ -43,20 +40,20 @@ class LazyList(Sequence[T]):
         return isinstance(other, list | LazyList) and len(self) == len(other) and all(map(operator.eq, self, other))
 
 
-def derive(source: Sequence[Any], length: int, get: Callable[[int], T]) -> Sequence[T]:
+def derive[T](source: Sequence[Any], length: int, get: Callable[[int], T]) -> Sequence[T]:
     """Return the sequence of ``get(index)``, which is lazy if ``source`` is."""
     return LazyList(length, get) if isinstance(source, LazyList) else list(map(get, range(length)))
 
 
-def select(items: Sequence[T], positions: Sequence[int] | NDArray[Any]) -> Sequence[T]:
+def select[T](items: Sequence[T], positions: Sequence[int] | NDArray[Any]) -> Sequence[T]:
     return derive(items, len(positions), lambda index: items[positions[index]])
 
 
-def transform(convert: Callable[[T], U], items: Sequence[T]) -> Sequence[U]:
+def transform[T, U](convert: Callable[[T], U], items: Sequence[T]) -> Sequence[U]:
     return derive(items, len(items), lambda index: convert(items[index]))
 
 
-def concatenate(*parts: Sequence[T]) -> Sequence[T]:
+def concatenate[T](*parts: Sequence[T]) -> Sequence[T]:
     if not any(isinstance(part, LazyList) for part in parts):
         return list(chain.from_iterable(parts))
     starts = [0, *accumulate(map(len, parts))]

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from fairlead.data.cache import remove_unused
 from fairlead.data.codec import decode_value, encode_value
@@ -22,15 +22,13 @@ from fairlead.errors import describe_error
 from fairlead.utils import messages
 from fairlead.utils.files import acquire, atomic_write
 
-T = TypeVar("T")
-
 PIECE_BYTES = 8 << 20
 """The size of a piece. A sequence that does not fill one remains a list."""
 SUFFIX = ".arrow"
 
 
 @dataclass(slots=True)
-class MappedStore(Generic[T]):
+class MappedStore[T]:
     """Stores sequences in the cache ``folder``. Without a folder, or if it cannot be written, they stay in memory."""
 
     folder: Path | None

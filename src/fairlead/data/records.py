@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import compress, islice, repeat
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -53,8 +53,6 @@ from fairlead.images.markers import MARKER
 from fairlead.images.problems import BROKEN_IMAGE, collect_problems, list_problems
 from fairlead.images.rows import make_portable
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, ShowProgress, Text, no_progress
-
-Tag = TypeVar("Tag")
 
 AUDIT_LOOKAHEAD = 1000
 """The number of rows after `data.limit` that are still audited if labels or verdicts are numbers."""
@@ -161,7 +159,7 @@ def load_records(
     return records, counts
 
 
-def load_tagged(
+def load_tagged[Tag](
     source: str | Sequence[str] | Rows,
     record: RecordType,
     tag: Callable[[int, Row], Tag],
@@ -236,7 +234,7 @@ def _warn_of_truncated_pairs(counts: Counts) -> None:
         )
 
 
-def _separate_tags(parsed: Iterator[tuple[Any, Row]], tag: Callable[[Row], Tag], tags: list[Tag]) -> Iterator[Any]:
+def _separate_tags[Tag](parsed: Iterator[tuple[Any, Row]], tag: Callable[[Row], Tag], tags: list[Tag]) -> Iterator[Any]:
     """Yield the records, and append the tag of each one's row to ``tags``."""
     for record, row in parsed:
         tags.append(tag(row))

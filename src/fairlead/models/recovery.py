@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakMethod
 
 from fairlead.errors import MemoryLimitError, describe_error
 from fairlead.utils import messages
 from fairlead.utils.devices import is_out_of_memory, release_memory, release_optional_memory
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class BatchLimits:
@@ -30,7 +27,7 @@ class BatchLimits:
         """Support deepcopy, which weak references do not. A copied model's limits then refer to the copy."""
         return type(self), (self._fall_back and self._fall_back(),), {"sizes": self.sizes}
 
-    def map(
+    def map[Item, Result](
         self, activity: str, compute: Callable[[Sequence[Item]], Result], items: Sequence[Item], size: int | None = None
     ) -> Iterator[Result]:
         """Yield ``compute(batch)`` for batches of up to ``size`` items.

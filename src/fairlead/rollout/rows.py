@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from fairlead.data.loader import shuffle_indices
 from fairlead.data.rendering.parts import split_response
@@ -28,12 +28,11 @@ from fairlead.ops.sampling import stream_key
 from fairlead.types import Episode, Prompt, Reward, Rollout, Scores
 
 Row = dict[str, Any]
-T = TypeVar("T")
 
 # --- prompts -------------------------------------------------------------------------------------------------------
 
 
-def select_round_prompts(
+def select_round_prompts[T](
     prompts: Sequence[T], size: int, number: int, seed: int, order: Callable[[int], Sequence[int]] | None = None
 ) -> list[T]:
     """Return the ``size`` prompts of round ``number``.

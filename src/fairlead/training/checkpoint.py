@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -40,10 +40,7 @@ class Stateful(Protocol):
     def load_state_dict(self, state: Mapping[str, Any], /) -> None: ...
 
 
-T = TypeVar("T")
-
-
-def _wrap_load_errors(load: Callable[[Any, Path], T]) -> Callable[[Any, Path], T]:
+def _wrap_load_errors[T](load: Callable[[Any, Path], T]) -> Callable[[Any, Path], T]:
     """Turn any error from loading a mismatched or edited checkpoint into a CheckpointError."""
 
     @functools.wraps(load)

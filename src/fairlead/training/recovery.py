@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from fairlead.errors import MemoryLimitError, TrainingError
 from fairlead.models.roles import Models
@@ -17,7 +17,6 @@ from fairlead.training.budget import MIN_TOKENS, TokenBudget
 from fairlead.types import Ranks, TokenBatch
 from fairlead.utils import devices
 
-Result = TypeVar("Result")
 Batches = Sequence[TokenBatch]
 
 ACTIVATION_REMEDIES = {
@@ -44,7 +43,7 @@ class Recovery:
     budget: TokenBudget
     ranks: Ranks
 
-    def run(
+    def run[Result](
         self, attempt: Callable[[Batches], Result], micro_batches: Batches, remake: Callable[[], Batches], step: int
     ) -> Result:
         """Return ``attempt(micro_batches)``. ``remake`` builds the micro-batches again for the present budget.

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +129,7 @@ def list_older_fields(config_class: type) -> dict[str, Older]:
     return {name: older for table in tables for name, older in table.items()}
 
 
-def add_older_fields(config_class: type[T]) -> type[T]:
+def add_older_fields[T](config_class: type[T]) -> type[T]:
     """Give a class its fields from the table. Apply this before `dataclass`, so that argument parsers find them.
 
     Assigning to a renamed field also assigns to its successor, because scripts change their configurations later.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -24,7 +24,6 @@ from fairlead.trl.rows import Example, MaskedText, Row, RowTokenizer, build_mask
 from fairlead.trl.settings import count_step_rows
 from fairlead.types import Text
 
-T = TypeVar("T")
 NO_LABEL = "no token has a label; check the masks, or the templates of data_collator"
 
 
@@ -199,7 +198,7 @@ class SplitReader:
     def _count_too_long(self) -> None:
         self.counts.dropped[f"too long for max_length={self._max_length}, or empty"] += 1
 
-    def _tokenize(self, read_row: Callable[[Row], Iterator[T]]) -> Iterator[T]:
+    def _tokenize[T](self, read_row: Callable[[Row], Iterator[T]]) -> Iterator[T]:
         for row in self.iter_rows():
             try:
                 yield from read_row(row)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, Protocol, TypeVar, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -14,10 +14,8 @@ from fairlead.types.ranks import Ranks
 from fairlead.types.records import Record
 from fairlead.types.settings import CommonSettings
 
-B = TypeVar("B", bound=TokenBatch, contravariant=True)
 
-
-class LossFn(Protocol[B]):
+class LossFn[B: TokenBatch](Protocol):
     """Sums a per-example loss over its mask. The training loop divides by the global count of the term's unit."""
 
     def __call__(self, outputs: Outputs, batch: B, /) -> tuple[Tensor, Metrics]: ...
@@ -156,7 +154,6 @@ def get_default_inputs(settings: object) -> Inputs:
     )
 
 
-C = TypeVar("C")
 ReferenceUse = Literal["live", "first", "moving"]
 """How an algorithm uses the reference model.
 
@@ -167,7 +164,7 @@ ReferenceUse = Literal["live", "first", "moving"]
 
 
 @dataclass(frozen=True, slots=True)
-class Algorithm(Generic[C]):
+class Algorithm[C]:
     """A training algorithm.
 
     ``source`` and ``evaluation`` receive a `fairlead.algorithms.shared.context.RunContext`. The other callables

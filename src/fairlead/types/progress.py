@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
-Group = TypeVar("Group", bound=Sized)
 Advance = Callable[[float], None]
 """Receives the number of newly completed items."""
 
@@ -32,7 +31,7 @@ def no_progress(phase: str, /, total: float | None = None, unit: str = "") -> Ge
     yield lambda _: None
 
 
-def track_progress(groups: Iterable[Group], shown: AbstractContextManager[Advance]) -> Iterator[Group]:
+def track_progress[Group: Sized](groups: Iterable[Group], shown: AbstractContextManager[Advance]) -> Iterator[Group]:
     """Yield each group, and advance the progress display by its length once it has been processed."""
     with shown as advance:
         for group in groups:

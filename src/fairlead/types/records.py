@@ -6,9 +6,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NotRequired, TypedDict, TypeVar, cast
-
-R = TypeVar("R")
+from typing import Any, NotRequired, TypedDict, cast
 
 
 class _Turns(bytes):
@@ -54,7 +52,7 @@ def _is_text(turn: Any) -> bool:
     return type(turn) is dict and len(message) == 2 and type(message.get("role")) is type(message.get("content")) is str
 
 
-def _pack_fields(*names: str) -> Callable[[type[R]], type[R]]:
+def _pack_fields[R](*names: str) -> Callable[[type[R]], type[R]]:
     """Store these fields of a slotted dataclass compactly, because a data set can have millions of records."""
 
     def decorate(record: type[R]) -> type[R]:

@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def start_thread(function: Callable[[], T]) -> Future[T]:
+def start_thread[T](function: Callable[[], T]) -> Future[T]:
     """Call ``function`` in a thread that does not delay the end of the process."""
     future = Future[T]()
 

@@ -8,10 +8,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from pydantic import BaseModel
-from typing_extensions import TypeVar
 
 from fairlead.algorithms.shared.heldout import HeldoutCollector, HeldoutRecorder
 from fairlead.algorithms.shared.online.score_hook import ScoreHook
@@ -46,14 +45,12 @@ from fairlead.utils.devices import is_out_of_memory, release_memory
 if TYPE_CHECKING:
     from transformers import TrainerState
 
-T = TypeVar("T")
-S = TypeVar("S", bound=BaseModel, default=BaseModel, covariant=True)
 MIN_LORA_LEARNING_RATE = 5e-6
 """Learning rates below this suit full fine-tuning, but barely move an adapter."""
 
 
 @dataclass(frozen=True)
-class RunContext(Generic[S]):
+class RunContext[S: BaseModel = BaseModel]:
     """The models, data and settings that an algorithm receives. ``S`` is the class of its settings.
 
     Its fields are never replaced, although an algorithm adds to its notes and counts. What follows from the algorithm's
@@ -115,7 +112,7 @@ class RunContext(Generic[S]):
         # A copy of the context may render other held-out records.
         object.__setattr__(self, "heldout_prompt_ids", list(self.heldout_prompt_ids))
 
-    def once(self, create: Callable[[Self], T]) -> T:
+    def once[T](self, create: Callable[[Self], T]) -> T:
         """Return ``create(self)``, which is computed only once per run.
 
         This lets an algorithm's source and its evaluation share an object, as in ``stage.once(Teacher)``.
@@ -345,7 +342,7 @@ class RunContext(Generic[S]):
             source.prefetch = lambda indices: images.prefetch(trees[index].prompt for index in indices)
         return source
 
-    def run_within_memory(self, activity: str, compute: Callable[[], T]) -> T:
+    def run_within_memory[T](self, activity: str, compute: Callable[[], T]) -> T:
         """Make passes without gradients on all ranks, and again with half the budget if one runs out of memory."""
         initial_tokens = self.budget.tokens
         while True:

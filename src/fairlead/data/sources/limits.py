@@ -45,7 +45,7 @@ def split_lines(pieces: Iterable[str], name: str, end: str = "\n") -> Iterator[s
         yield last
 
 
-def limit_chunks(
+def limit_chunks[AnyStr: (bytes, str)](
     chunks: Iterable[AnyStr], name: str, delimiter: AnyStr | None = None, limit: int | None = None
 ) -> Iterator[AnyStr]:
     """Yield the chunks of a file. Raises DataError after ``limit`` bytes, or if a whole row has no ``delimiter``."""

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import torch
 from torch import Tensor, nn
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from fairlead.models.architecture import Network
 
 ValueTrunk = Literal["shared", "detached", "adapter", "layers", "model"]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +338,7 @@ def _copy(model: PreTrainedModel, *, shared: Iterable[nn.Parameter], is_read_onl
     return copy.deepcopy(model, memo | {id(parameter): parameter for parameter in shared})
 
 
-def _call_with_seed(seed: int, make: Callable[[], T]) -> T:
+def _call_with_seed[T](seed: int, make: Callable[[], T]) -> T:
     state = torch.random.get_rng_state()
     torch.manual_seed(seed)
     try:

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -19,7 +19,6 @@ from fairlead.results.tracking.results import get_run_folder
 from fairlead.utils import messages
 from fairlead.utils.sanitize import escape_control_characters
 
-T = TypeVar("T")
 ModelFolder = Literal["model", "best"]
 _AFTER_STEP = " after step "
 
@@ -309,7 +308,7 @@ def _get_adapter(kind: type) -> TypeAdapter[Any]:
     return TypeAdapter(kind)
 
 
-def _parse(kind: type[T], stored: object) -> T | None:
+def _parse[T](kind: type[T], stored: object) -> T | None:
     try:
         return _get_adapter(kind).validate_python(stored)
     except ValidationError:

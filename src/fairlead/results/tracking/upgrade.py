@@ -10,13 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from copy import deepcopy
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from fairlead.config.resolve import find_changed_keys, flatten
 from fairlead.errors import RunError
 from fairlead.utils.files import combine_hashes, file_sha256, hash_files
 
-T = TypeVar("T")
 Stored = Mapping[str, Any]
 
 LOADER_VERSION = 7
@@ -381,12 +380,12 @@ _ADJUSTMENTS = {
 _METRICS = {f"safeguards/{former}": f"interventions/{name}" for former, name in _ADJUSTMENTS.items()}
 
 
-def upgrade_adjustments(stored: Mapping[str, T]) -> dict[str, T]:
+def upgrade_adjustments[T](stored: Mapping[str, T]) -> dict[str, T]:
     """Rename the terms that were added to the scores of a stored round."""
     return {_ADJUSTMENTS.get(name, name): value for name, value in stored.items()}
 
 
-def upgrade_metrics(stored: Mapping[str, T]) -> dict[str, T]:
+def upgrade_metrics[T](stored: Mapping[str, T]) -> dict[str, T]:
     """Rename a row of metrics. Version 0.5 logged the same values under both names."""
     row = {_METRICS.get(name, name): value for name, value in stored.items()}
     if "loss/safeguard" in row:

@@ -7,15 +7,13 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from functools import partial
-from typing import Generic, TypeVar
 
 from fairlead.utils.threads import start_thread
 
-T = TypeVar("T")
 Key = tuple[int | str, ...]
 
 
-class RoundsAhead(Generic[T]):
+class RoundsAhead[T]:
     """The responses of later rounds, by the key of their random numbers."""
 
     def __init__(self) -> None:

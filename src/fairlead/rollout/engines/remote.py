@@ -10,7 +10,7 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 from string import Template
-from typing import Any, TypeVar
+from typing import Any
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
@@ -32,8 +32,6 @@ from fairlead.rollout.engines.vllm_server import CONCURRENCY, Choice, Server, Un
 from fairlead.types import Prompt, Ranks, Rollout, Sampling
 from fairlead.utils import messages
 from fairlead.utils.threads import start_thread
-
-T = TypeVar("T")
 
 PROBE_TOKENS = 64
 PROBE_CHOICES = 32
@@ -219,7 +217,7 @@ class ServerSampler:
                 choices |= part
         return [choices[index] for index in range(len(requests))]
 
-    def _ask_servers(self, ask: Callable[[Server, int, int], T | None]) -> list[T]:
+    def _ask_servers[T](self, ask: Callable[[Server, int, int], T | None]) -> list[T]:
         """Ask all working servers at once, until at least one answers.
 
         ``ask`` also gets the server's position and the number of servers. It returns None if it has nothing to ask.

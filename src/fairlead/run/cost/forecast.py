@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from statistics import fmean
-from typing import TypeVar
 
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
@@ -25,8 +24,6 @@ from fairlead.run.settings.defaults import choose_settings
 from fairlead.types import Preference, Prompt, Text
 from fairlead.utils import messages
 from fairlead.utils.devices import keep_random_state
-
-T = TypeVar("T")
 
 SAMPLE_SIZE = 64
 SHORT_SECONDS = 60.0
@@ -133,7 +130,7 @@ def _agree_on(stage: RunContext, speed: probes.Speed) -> probes.Speed:
     return probes.Speed(**stage.ranks.broadcast(lambda: asdict(speed)))
 
 
-def _take_sample(items: Sequence[T]) -> list[T]:
+def _take_sample[T](items: Sequence[T]) -> list[T]:
     return [items[index] for index in range(0, len(items), max(1, len(items) // SAMPLE_SIZE))]
 
 

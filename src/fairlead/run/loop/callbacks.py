@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -52,7 +52,7 @@ class StepEvent:
     """Call this to end the run on all ranks after this step. The model is then evaluated and saved as usual."""
 
 
-Callback: TypeAlias = "Callable[[StepEvent], object] | TrainerCallback | type[TrainerCallback]"
+type Callback = Callable[[StepEvent], object] | TrainerCallback | type[TrainerCallback]
 
 
 def create_callbacks(callbacks: Callback | Sequence[Callback] | None) -> list[Any]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from pydantic import BaseModel
 
@@ -14,8 +13,6 @@ from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import preference_batch
 from fairlead.data.rendering.trees import count_tokens
 from fairlead.types import Algorithm, Pass, Preference
-
-C = TypeVar("C", bound=BaseModel)
 
 
 def pair_source(stage: RunContext, records: Sequence[Preference], split: str) -> DatasetSource:
@@ -26,7 +23,7 @@ def pair_source(stage: RunContext, records: Sequence[Preference], split: str) ->
     return stage.tree_source(trees, lambda indices: collate([trees[i] for i in indices]), sizes)
 
 
-def pair_algorithm(
+def pair_algorithm[C: BaseModel](
     name: str,
     settings: type[C],
     passes: Callable[[C], tuple[Pass, ...]],

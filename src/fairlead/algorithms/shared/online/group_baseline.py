@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -20,8 +19,6 @@ from fairlead.algorithms.shared.online.rollout_source import RoundTargets
 from fairlead.algorithms.shared.online.sampling import loss_inputs, rollout_source
 from fairlead.rollout.collect import Experience
 from fairlead.types import Algorithm, Pass, Prompt, RolloutBatch
-
-G = TypeVar("G", bound=GroupSettings)
 
 
 def group_roles(settings: GroupSettings) -> tuple[str, ...]:
@@ -59,7 +56,7 @@ def compute_keep_mask(experience: Experience, settings: GroupSettings) -> Tensor
     return None if bool(keep.all()) else keep
 
 
-def group_algorithm(
+def group_algorithm[G: GroupSettings](
     name: str,
     settings: type[G],
     estimate: Callable[..., RoundTargets],
