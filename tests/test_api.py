@@ -115,7 +115,8 @@ def test_export_is_both_the_function_and_the_package():
 @pytest.mark.parametrize("name", ["generate", "score", "label", "evaluate", "compare", "merge", "export"])
 def test_each_option_of_a_command_is_an_argument_of_its_function(name):
     options = [param.opts[0] for param in typer.main.get_command(app).commands[name].params]
-    expected = {option[2:].replace("-", "_") for option in options if option.startswith("--")} - {"json"}
+    expected = {option[2:].replace("-", "_") for option in options if option.startswith("--")}
+    expected -= {"json", "vote"}  # These need a terminal.
     assert expected and expected <= inspect.signature(getattr(fairlead, name)).parameters.keys()
 
 

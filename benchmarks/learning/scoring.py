@@ -7,6 +7,7 @@ from typing import Any, TypedDict
 
 import torch
 from benchmarks.learning.goals import Goal
+from transformers import DynamicCache
 
 DECODINGS = ("greedy", "sampled")
 
@@ -48,13 +49,10 @@ def _generate(
     uniform = torch.rand(max_tokens, len(tokens), 1, generator=torch.Generator().manual_seed(0))
     generated = torch.full((len(tokens), max_tokens), tokenizer.eos_token_id)
     rows = torch.arange(len(tokens))
-    cache = None
+    cache = DynamicCache(config=model.config)
     for index in range(max_tokens):
         positions = (mask.cumsum(1) - 1).clamp(min=0)[:, -tokens.shape[1] :]
-        output = model(
-            tokens, attention_mask=mask, position_ids=positions, past_key_values=cache, use_cache=True, logits_to_keep=1
-        )
-        cache = output.past_key_values
+        output = model(tokens, attention_mask=mask, position_ids=positions, cache=cache, logits_to_keep=1)
         logits = output.logits[:, -1, : len(tokenizer)]
         cumulative = logits.softmax(-1).cumsum(-1)
         sampled = torch.searchsorted(cumulative, uniform[index, rows] * cumulative[:, -1:])[:, 0]

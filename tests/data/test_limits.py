@@ -20,6 +20,6 @@ def test_a_row_beyond_the_limit_is_refused(content, tmp_path, monkeypatch):
 @pytest.mark.parametrize("opened, closed", [("[", "]"), ('{"a":', "}")])
 def test_a_row_nested_too_deeply_is_refused(opened, closed, tmp_path):
     path = tmp_path / "rows.jsonl"
-    path.write_text('{"text": "a", "x": ' + opened * 50_000 + "1" + closed * 50_000 + "}\n")
+    path.write_text('{"text": "a", "x": ' + opened * 500_000 + "1" + closed * 500_000 + "}\n")
     with pytest.raises(DataError, match=r"rows\.jsonl:1: the row is nested too deeply"):
         list(read_rows(path))

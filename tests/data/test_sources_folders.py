@@ -1,6 +1,5 @@
 """Tests for reading rows from folders, archives, saved datasets and the Hub, and for selecting their splits."""
 
-import errno
 import gzip
 import io
 import json
@@ -197,18 +196,10 @@ def test_a_zip_with_an_unsupported_version_or_compression_raises(tmp_path: Path,
     assert "a.zip cannot be read: " in get_read_error(path) and "extract it and pass the folder" in get_read_error(path)
 
 
-def test_an_unreadable_file_in_a_folder_is_reported_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_file_in_a_folder_is_reported_by_name(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_bytes(b'{"n": 1}\n')
-
-    original_stat = Path.stat
-
-    def deny_access(self: Path, **kwargs: bool) -> os.stat_result:
-        if self.name == "a.jsonl":
-            raise PermissionError(errno.EACCES, "Permission denied", str(self))
-        return original_stat(self, **kwargs)
-
-    monkeypatch.setattr(Path, "stat", deny_access)
-    assert get_read_error(tmp_path).startswith(f"{tmp_path / 'a.jsonl'} cannot be read: Permission denied")
+    (tmp_path / "b.jsonl").symlink_to(tmp_path / "on another disk")
+    assert get_read_error(tmp_path).startswith(f"{tmp_path / 'b.jsonl'} cannot be read: No such file")
 
 
 def test_damage_inside_a_tar_is_an_error(tmp_path: Path) -> None:

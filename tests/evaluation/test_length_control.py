@@ -38,7 +38,8 @@ def test_the_true_win_rate_at_equal_lengths_is_recovered(name):
 
 def test_the_fit_matches_scikit_learn():
     _, wins, differences = np.array(benchmark.simulate(0.7, 1, 1, 80, seed=0)).T
-    model = LogisticRegression(C=100, tol=1e-10).fit(np.tanh(differences / differences.std())[:, None], wins)
+    model = LogisticRegression(tol=1e-10)
+    model.fit(np.tanh(differences / differences.std())[:, None], wins, sample_weight=np.full(len(wins), 100))
     assert estimate(wins, differences).mean == pytest.approx(model.predict_proba([[0]])[0, 1], abs=1e-6)
 
 

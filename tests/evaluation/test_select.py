@@ -70,7 +70,8 @@ def test_random_pairs_depend_on_the_seed_and_round_and_choose_the_better_respons
     by_key: dict[tuple[int, int], list[tuple[str, str]]] = {}
     path, order = write_scored_samples(tmp_path), {"r01": 3, "r03": 2, "r00": 1, "r10": 4, "r12": 3, "r11": 2, "r13": 1}
     for seed, number in ((0, 0), (0, 1), (1, 0), (0, 0), *((seed, 7) for seed in range(6))):
-        out = tmp_path / f"{seed}-{number}.jsonl"
+        out = tmp_path / "pairs.jsonl"
+        out.unlink(missing_ok=True)
         select_file(path, {"pairs": "random", "seed": seed, "round": number}, out=out)
         pairs = [(row["chosen"], row["rejected"]) for row in read_rows(out)]
         assert by_key.setdefault((seed, number), pairs) == pairs

@@ -41,8 +41,8 @@ def fail(*args, **kwargs):
 
 
 FAULTS = {
-    "kernels": ("models.kernels.CPU_KERNELS", kernels.Kernels(fail, fail, fail, False)),
-    "packing": ("models.attention._attend_by_segments", lambda query, *_: query),
+    "kernels": ("models.fast.kernels.CPU_KERNELS", kernels.Kernels(fail, fail, fail, False)),
+    "packing": ("models.fast.attention._attend_by_segments", lambda query, *_: query),
     "chunked_head": ("models.lm_head.LogitTransform.of", fail),
     "native_sampler": ("rollout.engines.layer_step.apply_rotary", lambda states, *_: states),
 }

@@ -81,7 +81,7 @@ def load_dequantised(path: Path, section: QuantizeSection) -> Any:
             codes, scales, _ = bnb.int8_vectorwise_quant(weight.half())
             weight.copy_(codes.float() * scales[:, None] / 127)
         else:
-            codes, state = bnb.quantize_4bit(weight, quant_type=section.type, compress_statistics=section.double)
+            codes, state = bnb.quantize_4bit(weight, quant_type=section.type, compress_statistics=section.double_quant)
             weight.copy_(bnb.dequantize_4bit(codes, state))
     return model
 

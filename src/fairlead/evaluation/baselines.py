@@ -68,6 +68,7 @@ def _fit_and_score(train: Sequence[Preference], heldout: Sequence[Preference], f
     # scikit-learn needs two classes, so each pair is added in both orders at half the weight. This does not change the
     # fit, because (x, 1) and (-x, -1) have the same loss.
     inputs = compute_differences(train)
-    model = LogisticRegression(C=strength / 2, fit_intercept=False, max_iter=1000)
-    model.fit(vstack([inputs, -inputs]), np.repeat([1, -1], len(train)))
+    weights = np.full(2 * len(train), strength / 2)  # A larger weight on the data is a weaker penalty.
+    model = LogisticRegression(fit_intercept=False, max_iter=1000)
+    model.fit(vstack([inputs, -inputs]), np.repeat([1, -1], len(train)), sample_weight=weights)
     return model.decision_function(compute_differences(heldout)).tolist()

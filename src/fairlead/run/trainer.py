@@ -352,7 +352,8 @@ def _load_checkpoint(directory: RunDirectory, state: RunState, ranks: Ranks, rep
 
 
 def _open_sinks(directory: RunDirectory, recipe: Recipe) -> list[Sink]:
-    settings = flatten(mask_settings(recipe.model_dump(mode="json")))
+    sections = recipe.model_dump(mode="json") | {recipe.algorithm: recipe.settings.model_dump(mode="json")}
+    settings = flatten(mask_settings(sections))
     tracking = recipe.tracking
     name = directory.path.name
     return [

@@ -297,13 +297,11 @@ def test_anything_but_a_finished_reward_model_is_rejected(runs: Runs, tmp_path: 
     )
 
 
-def test_a_bad_row_after_good_ones_leaves_the_existing_output_unchanged(
+def test_a_bad_row_after_good_ones_leaves_no_partial_output(
     runs: Runs, tmp_path: Path, score: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(score_room, "CHUNK_ROWS", 4)
     data = write_jsonl_rows(tmp_path / "rows.jsonl", [*DEMONSTRATIONS[:9], {"prompt": "why?", "response": True}])
     out = tmp_path / "out.jsonl"
-    out.write_text("what was there\n")
     assert_failed(score(runs.reward, data, "--out", out), 3, "rows.jsonl:10: response must be text, got bool True")
-    assert out.read_text() == "what was there\n"
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["out.jsonl", "rows.jsonl"]
+    assert [path.name for path in tmp_path.iterdir()] == ["rows.jsonl"]

@@ -58,12 +58,15 @@ def build_rollouts(rows, texts):
 
 
 @pytest.mark.parametrize("is_conversation", [False, True])
-def test_trl_functions_get_the_same_scores_as_in_trl(is_conversation):
+def test_trl_functions_get_the_same_scores_as_in_trl_except_for_none(is_conversation):
     rollouts, renderer = build_rollouts(peer_functions.build_rows(is_conversation), peer_functions.COMPLETIONS)
     pairs = zip(peer_functions.FUNCTIONS, peer_functions.WEIGHTS, strict=True)
     sources = [{"function": function, "weight": weight} for function, weight in pairs]
     scores = open_reward(sources, renderer, device=torch.device("cpu"))(rollouts)
-    assert list(scores.values) == TRL_SCORES[is_conversation]
+
+    # `only_sums` gives the second response None. TRL adds 0 for that, and Fairlead the function's mean, which is 1.
+    first, second = TRL_SCORES[is_conversation]
+    assert list(scores.values) == [first, second + peer_functions.WEIGHTS[1]]
 
 
 @pytest.mark.slow

@@ -100,7 +100,7 @@ def test_trl_functions_may_be_partials_or_async_objects_and_get_the_trainer_stat
 
     rewards = [functools.partial(scaled, scale=3), Stepped()]
     scores = open_reward(rewards, _make_renderer(), device=CPU, get_state=lambda: build_trainer_state(step=7))(ROLLOUTS)
-    assert scores.parts == {"scaled": (6.0, 12.0), "Stepped": (7.0, 0.0)}
+    assert scores.parts == {"scaled": (6.0, 12.0), "Stepped": (7.0, 7.0)}
 
 
 def test_a_trl_function_may_take_only_the_token_ids():

@@ -49,6 +49,7 @@ def _get_relative_path(url: str) -> Path:
 
 def _download_file(url: str, file: Path) -> None:
     from http.client import HTTPException
+    from urllib.error import HTTPError
     from urllib.request import urlopen
 
     try:
@@ -59,6 +60,8 @@ def _download_file(url: str, file: Path) -> None:
             if size.isdigit() and out.tell() != int(size):
                 raise OSError(f"the connection closed after {out.tell():,} of {int(size):,} bytes")
     except (OSError, HTTPException, ValueError) as error:
+        if isinstance(error, HTTPError):  # It holds the open connection.
+            error.close()
         raise DataError(
             f"{url} cannot be downloaded: {error}",
             "check the URL and the network connection, or download the file yourself and pass its path instead",

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from fairlead.data.sources.files import decompress, open_bytes, translate_read_errors
+from fairlead.data.sources.files import decompress, list_folder, open_bytes, translate_read_errors
 from fairlead.errors import DataError
 
 _BLOCK = 512
@@ -48,7 +48,7 @@ def open_container(path: Path) -> Container | None:
 
 def _wrap_folder(path: Path) -> Container:
     with translate_read_errors(path):
-        names = sorted(file.relative_to(path).as_posix() for file in path.rglob("*") if file.is_file())
+        names = sorted(file.relative_to(path).as_posix() for file in list_folder(path))
 
     def open_members(selected: Collection[str]) -> OpenMembers:
         for name in filter(selected.__contains__, names):

@@ -49,6 +49,11 @@ def find_similar_name(path: Path) -> str | None:
     return next(iter(get_close_matches(path.name, siblings, n=1)), None)
 
 
+def list_folder(folder: Path) -> list[Path]:
+    """Return the files anywhere in a folder, sorted. `Path.is_file` would silently skip those that cannot be read."""
+    return sorted(entry for entry in folder.rglob("*") if not entry.is_dir())
+
+
 def find_files(path: str | Path, accepts: Callable[[Path], bool], wanted: str) -> list[Path]:
     """Return the file at ``path``, or the accepted files anywhere in the folder at ``path``, sorted.
 
@@ -58,7 +63,7 @@ def find_files(path: str | Path, accepts: Callable[[Path], bool], wanted: str) -
     require(path)
     if not path.is_dir():
         return [path]
-    files = sorted(file for file in path.rglob("*") if file.is_file() and accepts(file))
+    files = list(filter(accepts, list_folder(path)))
     if not files:
         raise DataError(f"{path} contains no {wanted}", "pass the folder that contains the files, or a single file")
     return files

@@ -276,7 +276,8 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
     if has_fused_patterns(config):
         names |= {part for name in parameters if name.endswith(FUSED_PROJECTION) for part in split_fused_name(name)}
         parameters = tuple(name for name in parameters if not name.endswith(FUSED_PROJECTION))
-    heads = {"score", "classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()
+    # peft lists these heads whether or not the model has them.
+    heads = {"score", "classifier", "pre_classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()
     if config.get("use_dora"):
         method = "dora"
     elif config.get("use_rslora"):
