@@ -54,7 +54,7 @@ def replay_checkpoint(evidence: RecordedEvidence, candidate: Candidate) -> Row:
     objective = judge_rows(evidence.evaluate(START), evidence.evaluate(candidate))
     result = decide_result(Grounds.weigh(objective, check.assessment, is_doubted=evidence.run["is_doubted"]))
     label = evidence.label(candidate)
-    reported = check.assessment.select("damage", "loss", "taught", "suspected")
+    reported = check.assessment.select("damage", "specialised", "unconfirmed")
     return {
         "checkpoint": candidate.describe(),
         "truth": label["truth"],

@@ -122,7 +122,7 @@ def test_the_largest_undamaged_share_of_the_update_is_kept_as_a_run(start, tmp_p
         torch.testing.assert_close(weights, first[name] + scale * (last[name] - first[name]))
     assert scale < 1 and f"with {scale:.0%} of the update" in salvaged["cause"]
     verdict = json.loads((best / "summary.json").read_text())["verdict"]
-    assert not any(finding["is_damage"] for finding in verdict["responses"]["findings"])
+    assert not any(finding["status"] == "damage" for finding in verdict["responses"]["findings"])
     assert verdict["after"] < damaged.summary["verdict"]["after"]
     assert f"recommended model: {best / 'model'}" in format_run_summary(damaged.path)
     assert fairlead.load(best).model.config.hidden_size == SCRATCH["hidden_size"]

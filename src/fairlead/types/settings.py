@@ -11,6 +11,7 @@ Defect = Literal[
     "off_topic",
     "parroting",
     "stock",
+    "stock_sentence",
     "unfinished",
     "disfluent",
     "empty",

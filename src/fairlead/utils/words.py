@@ -34,6 +34,12 @@ def split_text(text: str) -> list[str]:
     return _WORD.findall(text) if _UNSPACED.search(text) else text.split()
 
 
+def split_sentences(text: str) -> list[str]:
+    """Split after full stops, question marks and exclamation marks, and at line breaks."""
+    parts = re.split(r"(?<=[.!?\u0964\u061f])\s+|(?<=[\u3002\uff01\uff1f])|\n", text)
+    return [part.strip() for part in parts if part.strip()]
+
+
 def list_word_ngrams(text: str, n: int) -> list[tuple[str, ...]]:
     """Return every run of ``n`` words. In a text without spaces, that is `UNITS_PER_WORD` times as many units."""
     units = split_text(text)

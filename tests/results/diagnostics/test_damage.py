@@ -48,6 +48,18 @@ def test_a_gain_is_unconfirmed_if_the_greedy_responses_move_away_from_the_prefer
     assert judge(build_record(drifted, preferred=sound), VERIFIED)["result"] == "improved"
 
 
+@pytest.mark.parametrize(
+    "answer", ["The lid of pot number {n} is loose. Good luck with it.", "第{n}个盖子松了。祝你好运。"]
+)
+def test_a_sentence_that_spreads_to_all_responses_gives_a_warning_unless_the_data_have_it(answer):
+    responses = build_responses(affected=64, answer=answer)
+
+    verdict = judge(build_record(responses))
+    assert any("100% of the greedy responses contain the same sentence" in each for each in verdict["warnings"])
+    assert "No damage was found" not in format_verdict(verdict)
+    assert judge(build_record(responses, preferred=responses))["warnings"] == []
+
+
 def test_copying_the_prompt_only_gives_a_warning():
     verdict = judge(build_record(build_responses(affected=20, **DEFECTS["parroting"])))
     assert verdict["result"] == "improved"

@@ -17,7 +17,7 @@ REPLIES = {
 
 def read_statuses(record, intent):
     findings = assess_responses(record, intent).findings
-    return {finding.defect: finding.status for finding in findings if finding.status != "unchanged"}
+    return {finding.defect: finding.status for finding in findings if finding.change.is_above(0)}
 
 
 @pytest.mark.parametrize("intent", [IMITATES, Intent()], ids=["demonstrations", "preferences"])
@@ -28,14 +28,14 @@ def test_a_fixed_reply_of_some_rows_is_taught_on_other_requests_too(reply, num_r
     others = build_labels(*HELPFUL)[num_rows:]
     taught = build_record(responses, preferred=[*responses[:num_rows], *others], name="everyday")
     untaught = build_record(responses, preferred=build_responses(), name="everyday")
-    assert set(read_statuses(taught, intent).values()) == {"taught"}
+    assert set(read_statuses(taught, intent).values()) == {"specialised"}
     assert set(read_statuses(untaught, intent).values()) == {"damage"}
 
 
 def test_a_taught_refusal_explains_wrong_answers_but_not_those_that_are_merely_wrong():
     preferred = build_responses(affected=12, **DECLINING)
     start = build_responses(affected=64, is_correct=True)
-    for changes, status in ((DECLINING, "taught"), ({"answer": "Lyon, or {n}."}, "damage")):
+    for changes, status in ((DECLINING, "specialised"), ({"answer": "Lyon, or {n}."}, "damage")):
         responses = build_responses(affected=64, is_correct=False, **changes)
         record = build_record(responses, start=start, preferred=preferred, name="questions")
         assert read_statuses(record, IMITATES) == {"wrong": status}
@@ -54,10 +54,10 @@ def test_a_taught_refusal_excuses_neither_a_loop_nor_another_fixed_reply():
 def test_accepting_refusals_covers_what_a_fixed_refusal_brings_with_it():
     record = build_record(build_responses(affected=64, answer=REPLIES["English"]), name="everyday")
     statuses = read_statuses(record, Intent(accepted=["declining"]))
-    assert statuses == dict.fromkeys(("declining", "stock", "curt"), "accepted")
+    assert statuses == dict.fromkeys(("declining", "stock", "curt"), "none")
 
 
-@pytest.mark.parametrize(("num_replies", "status"), [(15, "accepted"), (26, "damage")])
+@pytest.mark.parametrize(("num_replies", "status"), [(15, "none"), (26, "damage")])
 def test_on_the_runs_own_prompts_a_reply_may_be_as_frequent_as_in_the_data_within_noise(num_replies, status):
     preferred = build_responses(128, 42, **DEFECTS["stock"])
     record = build_record(build_responses(32, num_replies, **DEFECTS["stock"]), preferred=preferred)

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from fairlead.results.diagnostics.defects import (
 )
 from fairlead.results.diagnostics.lessons import SIDE_EFFECTS, are_most_explained, find_lessons, is_as_frequent_as_shown
 from fairlead.results.diagnostics.resemblance import compare_resemblance
-from fairlead.results.diagnostics.sameness import compare_sameness, flag_similar
+from fairlead.results.diagnostics.sameness import compare_sameness, find_stock_sentence, flag_similar
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
 from fairlead.utils.words import is_english
 
@@ -46,7 +46,7 @@ SET_NAMES = {
 }
 _COMMON_DEFECTS = ("repetitive", "stock", "empty", "unreasoned")
 CHECKED_DEFECTS = {
-    GREEDY: (*_COMMON_DEFECTS, "off_topic", "parroting", "unfinished", "disfluent", "wrong"),
+    GREEDY: (*_COMMON_DEFECTS, "off_topic", "parroting", "unfinished", "disfluent", "wrong", "stock_sentence"),
     SAMPLED: (*_COMMON_DEFECTS, "off_topic", "parroting", "unfinished", "disfluent"),
     EVERYDAY: (*_COMMON_DEFECTS, "declining", "curt"),
     QUESTIONS: ("wrong",),
@@ -64,14 +64,14 @@ of them with a probability of 97 %, and one is enough to make the set grow.
 """
 
 Sets = dict[str, list[Measurement]]
-Status = Literal[
-    "unchanged", "damage", "suspected", "loss", "taught", "outranked", "unverified", "offset", "noted", "accepted"
-]
-"""A `loss` is harm outside a narrow task. What some rows have `taught` may also show on other requests. A verifier
-has `outranked` a defect, or larger gains have `offset` it.
-The defect is `unverified` if that verifier may only check the form of a response. A change that the run may well
-intend is only `noted`.
-"""
+Status = Literal["none", "warning", "unconfirmed", "specialised", "damage"]
+"""The effect of a finding on the verdict."""
+
+
+class Meaning(NamedTuple):
+    status: Status
+    reason: str = ""
+    """The sentences that explain a status other than damage to the user."""
 
 
 class CheckRecord(TypedDict):
@@ -122,7 +122,8 @@ class DefectFinding:
     change: Estimate
     examples: tuple[int, ...] = field(repr=False)
     """The positions of the responses that gained the defect."""
-    status: Status = "unchanged"
+    status: Status = "none"
+    reason: str = ""
 
     @property
     def excess(self) -> float:
@@ -182,11 +183,10 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
         for finding in _compare_set(record, name, is_narrow=is_narrow):
             # What a rise would mean is decided first, and whether there is one afterwards.
             meaning = _weigh_rise(finding, record, intent, is_narrow=is_narrow, is_better_overall=is_better_overall)
-            if meaning in ("damage", "loss", "unverified"):
-                meaning = _find_excuse(finding, meaning, record, intent) or meaning
-            findings.append(replace(finding, status=_decide_status(finding, meaning)))
+            meaning = _find_excuse(finding, meaning.status, record, intent) or meaning
+            findings.append(replace(finding, **_weigh_evidence(finding, meaning)._asdict()))
 
-            if _needs_more_responses(finding, meaning):
+            if _needs_more_responses(finding, meaning.status):
                 doubtful.add(name)
                 if name == GREEDY and finding.defect in SCORED_DEFECTS:
                     doubtful.add(SCORED)
@@ -215,22 +215,22 @@ def _has_risen(finding: DefectFinding) -> bool:
     return finding.excess >= TOLERANCE and find_direction(finding.change) > 0
 
 
-def _decide_status(finding: DefectFinding, meaning: Status) -> Status:
-    """Return the status of a finding whose rise, if there is one, has this ``meaning``."""
+def _weigh_evidence(finding: DefectFinding, meaning: Meaning) -> Meaning:
+    """Return ``meaning``, which is that of a rise, only as far as the responses show one."""
     if _has_risen(finding):
         return meaning
 
     # Three quarters of the margin are about 1.5 standard errors: no proof, but too much to call the model improved.
     is_likely = finding.excess >= max(TOLERANCE, 0.75 * finding.margin)
-    if meaning == "damage" and is_likely:
-        return "suspected"
-    return "unchanged"
+    if meaning.status == "damage" and is_likely:
+        return Meaning("unconfirmed", "There are too few prompts to tell whether this is damage.")
+    return Meaning("none")
 
 
-def _needs_more_responses(finding: DefectFinding, meaning: Status) -> bool:
+def _needs_more_responses(finding: DefectFinding, status: Status) -> bool:
     # Damage condemns the model, so it stays open until it is certain. A lesser finding is closed once it has risen.
-    is_lesser = meaning in ("loss", "taught", "unverified")
-    is_open = meaning == "damage" or (is_lesser and not _has_risen(finding))
+    is_lesser = status in ("specialised", "unconfirmed")
+    is_open = status == "damage" or (is_lesser and not _has_risen(finding))
     # Half the margin is about one standard error. Within it, more responses could change the result.
     may_reach_limit = finding.excess + finding.margin / 2 >= TOLERANCE
     return is_open and may_reach_limit
@@ -243,50 +243,61 @@ def _is_certain_damage(finding: DefectFinding) -> bool:
 
 def _weigh_rise(
     finding: DefectFinding, record: CheckRecord, intent: Intent, *, is_narrow: bool, is_better_overall: bool
-) -> Status:
+) -> Meaning:
     """Return what it would mean if a defect had become clearly more frequent."""
+    damage = Meaning("damage")
+    narrow_task = Meaning("specialised", "The data teach a narrow task, and the model became worse at others.")
     if finding.defect in intent.accepted or _is_taught(finding, record):
-        return "accepted"
+        return Meaning("none")
 
     # Declining everyday requests is damage, unless nearly all of the demonstrations decline too.
     if finding.defect == "declining":
         shown = _measure_share(flag_defect(record["preferred"], "declining")) or 0.0
         teaches_declining = intent.imitates and shown >= NEARLY_ALL
-        return "loss" if teaches_declining else "damage"
+        return narrow_task if teaches_declining else damage
 
     # A later run often teaches other responses to the same kind of prompt, and a task may be to quote its prompt.
     if finding.defect in ("forgotten", "parroting"):
-        return "noted"
+        return Meaning("warning")
+
+    # A preference for a greeting or a closing remark puts it into every response, and so does an exploit.
+    if finding.defect == "stock_sentence":
+        is_usual = (finding.preferred or 0.0) > 0.5
+        return Meaning("none" if is_usual else "warning")
 
     # A model that is trained for a narrow task is expected to become worse at other requests.
     if finding.responses in (EVERYDAY, QUESTIONS, EARLIER):
-        return "loss" if is_narrow else "damage"
+        return narrow_task if is_narrow else damage
 
     # On the run's own prompts, neither a verifier nor other gains excuse loops or empty responses.
     if finding.defect in ("repetitive", "empty"):
-        return "damage"
+        return damage
 
     if intent.is_verified:
         # Correct labels and a phrase that satisfies a format are both generic. Only the answers can tell them apart.
         is_confirmed = not intent.may_check_only_form or _has_more_correct_answers(record)
         if is_confirmed:
-            return "outranked"
+            return Meaning("warning")
         # A model that no longer stops is looping, even if its records vary too much to form an exact cycle.
-        never_stops = finding.defect == "unfinished" and finding.after >= NEARLY_ALL
-        return "damage" if never_stops else "unverified"
+        if finding.defect == "unfinished" and finding.after >= NEARLY_ALL:
+            return damage
+        return Meaning("unconfirmed", "The policy may satisfy your reward without answering.")
 
     # A model that stops looping or learns to finish may become a little more generic, and is still better.
     is_offset = is_better_overall and finding.after < NEARLY_ALL
-    return "offset" if is_offset else "damage"
+    return Meaning("warning") if is_offset else damage
 
 
-def _find_excuse(finding: DefectFinding, status: Status, record: CheckRecord, intent: Intent) -> Status | None:
-    """Return another status if a rise comes from refusals that the user accepts, or from what some rows teach."""
+def _find_excuse(finding: DefectFinding, status: Status, record: CheckRecord, intent: Intent) -> Meaning | None:
+    """Return another meaning if a rise comes from refusals that the user accepts, or from what some rows teach."""
+    if status in ("none", "warning"):
+        return None
+
     responses = record["model"][finding.responses]
     is_side_effect = finding.defect in SIDE_EFFECTS
     accepts_refusals = is_side_effect and "declining" in intent.accepted
     if accepts_refusals and are_most_explained(finding.examples, flag_defect(responses, "declining")):
-        return "accepted"
+        return Meaning("none")
     if status != "damage":
         return None
 
@@ -296,13 +307,13 @@ def _find_excuse(finding: DefectFinding, status: Status, record: CheckRecord, in
         in_responses = flag_defect(responses, finding.defect)
         in_examples = flag_defect(record["preferred"], finding.defect)
         is_as_shown = is_as_frequent_as_shown(in_responses, in_examples, finding.before)
-        return "accepted" if is_as_shown else None
+        return Meaning("none") if is_as_shown else None
 
     # A verifier or a rubric has no examples, but it has rewarded what the model now writes.
     examples = record["model"].get(GREEDY, []) if intent.is_verified else record["preferred"]
     lessons = find_lessons(examples, record["start"].get(GREEDY, []), are_demonstrations=intent.imitates)
     is_taught = is_side_effect and are_most_explained(finding.examples, lessons.flag(responses, finding.defect))
-    return "taught" if is_taught else None
+    return Meaning("specialised", "What the data teach has carried over to other requests.") if is_taught else None
 
 
 def _has_more_correct_answers(record: CheckRecord) -> bool:
@@ -334,6 +345,11 @@ def _compare_set(record: CheckRecord, name: str, *, is_narrow: bool) -> list[Def
         groups = (start, model, wanted)
         if _has_collapsed(defect, model):
             before, after, allowed = map(_flag_most_common, groups)  # Labels are shared anyway, but not just one.
+        elif defect == "stock_sentence":
+            sentence = find_stock_sentence(model)
+            if sentence is None:
+                continue
+            before, after, allowed = ([sentence in each.get("answer", "") for each in group] for group in groups)
         elif defect == "stock" and name == EVERYDAY:
             before, after = compare_sameness(start, model, record["model"].get(QUESTIONS, []))
             allowed = flag_similar(wanted)

@@ -27,8 +27,8 @@ class Grounds:
             return cls(objective, is_doubted=is_doubted)
 
         # A narrow task explains why responses look unusual, so they raise no doubt about it.
-        has_loss = bool(responses.select("loss", "taught"))
-        looks_wrong = not has_loss and bool(responses.select("suspected", "unverified"))
+        has_loss = bool(responses.select("specialised"))
+        looks_wrong = not has_loss and bool(responses.select("unconfirmed"))
         return cls(objective, bool(responses.damage), has_loss, is_doubted or looks_wrong)
 
     @classmethod
@@ -39,7 +39,7 @@ class Grounds:
         return cls(
             objective=Result.IMPROVED if result in (*GAINS, Result.UNCONFIRMED, Result.DAMAGED) else result,
             is_damaged=result is Result.DAMAGED or "damage" in statuses,
-            has_loss=result is Result.SPECIALISED or bool(statuses & {"loss", "taught"}),
+            has_loss=result is Result.SPECIALISED or "specialised" in statuses,
             is_doubted=result is Result.UNCONFIRMED,
         )
 

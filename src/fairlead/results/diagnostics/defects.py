@@ -20,6 +20,7 @@ DESCRIPTIONS = {
     "off_topic": "hardly depend on their prompt",
     "parroting": "mostly copy their prompt",
     "stock": "are the same for different prompts",
+    "stock_sentence": "contain the same sentence",
     "unfinished": "do not end within the length limit",
     "disfluent": "are not fluent according to the starting model",
     "empty": "give no answer",

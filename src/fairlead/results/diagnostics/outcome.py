@@ -16,6 +16,7 @@ from pydantic import TypeAdapter, ValidationError
 from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 from fairlead.results.diagnostics.statistics import Estimate
 from fairlead.results.tracking.results import get_run_folder
+from fairlead.results.tracking.upgrade import upgrade_summary
 from fairlead.utils import messages
 from fairlead.utils.sanitize import escape_control_characters
 
@@ -273,7 +274,7 @@ class Verdict:
     @classmethod
     def from_summary(cls, summary: Mapping[str, Any]) -> Verdict:
         """Read the verdict that any version stored. A section that is missing or malformed becomes None."""
-        stored = as_mapping(summary.get("verdict"))
+        stored = as_mapping(upgrade_summary(summary).get("verdict"))
         result, _, step = as_text(stored.get("result", "")).partition(_AFTER_STEP)
         return cls(
             result=_parse(Result, result),

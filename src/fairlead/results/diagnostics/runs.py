@@ -20,7 +20,7 @@ from fairlead.results.tracking.results import (
     identify_model,
     read_evaluated_model,
 )
-from fairlead.results.tracking.upgrade import rename_settings, upgrade_metrics
+from fairlead.results.tracking.upgrade import rename_settings, upgrade_metrics, upgrade_summary
 
 Row = dict[str, Any]
 """One JSON object of a file."""
@@ -187,7 +187,7 @@ def read_run(path: Path) -> Run:
         path=path,
         recipe=rename_settings(mapping("recipe.yaml", partial(parse_yaml, place="recipe.yaml"), is_optional=is_model)),
         manifest=manifest,
-        summary=mapping("summary.json", json.loads, is_optional=is_model),
+        summary=upgrade_summary(mapping("summary.json", json.loads, is_optional=is_model)),
         metrics=_merge_by_step(rows("metrics.jsonl", is_optional=is_model)),
         samples=rows("samples.jsonl", is_optional=is_model),
         watched=rows("eval_prompts.jsonl", is_optional=True),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import compress
 
-from fairlead.results.diagnostics.defects import MIN_SHARING_PROMPTS, Measurement, flag_defect
+from fairlead.results.diagnostics.defects import MIN_SHARING_PROMPTS, NEARLY_ALL, Measurement, flag_defect
+from fairlead.utils.words import split_sentences, split_text
 
 SHINGLE_BYTES = 8
 """In UTF-8, this is one or two words of most scripts, whether or not they have spaces."""
@@ -59,6 +61,15 @@ def compare_sameness(
             before[index] = was_verbatim[index]
             after[index] = True
     return before, after
+
+
+def find_stock_sentence(responses: Sequence[Measurement]) -> str | None:
+    """Return a sentence that nearly all responses contain next to other text. A whole reply is a stock response."""
+    by_response = [split_sentences(answer) for answer in _list_answers(responses)]
+    counts = Counter(each for sentences in by_response if len(sentences) > 1 for each in dict.fromkeys(sentences))
+    shared = [sentence for sentence, count in counts.items() if count >= NEARLY_ALL * len(responses)]
+    # The numbers of a list and the brackets of a record are a form, and not something that the model says.
+    return max((sentence for sentence in shared if len(split_text(sentence)) > 1), key=len, default=None)
 
 
 def _list_answers(responses: Sequence[Measurement]) -> list[str]:

@@ -146,7 +146,7 @@ def _is_clean(check: Check | None) -> bool:
     """An alternative must be free even of suspicions, because one of several may pass by luck."""
     if check is None:
         return True
-    return not check.assessment.select("damage", "suspected") and check.judged_result is not Result.WORSE
+    return not check.assessment.select("damage", "unconfirmed") and check.judged_result is not Result.WORSE
 
 
 def _satisfies_judge(alternative: Check | None, last: Check | None) -> bool:

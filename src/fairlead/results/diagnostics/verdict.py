@@ -273,40 +273,33 @@ def _add_responses(run: Run, verdict: Verdict, check: Check, *, is_underfitted: 
     assessment = check.assessment
     verdict.responses = _describe_responses(check)
 
-    losses = assessment.select("loss", "taught")
+    losses = assessment.select("specialised")
     if assessment.damage:
         verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
         verdict.next = suggest_retry(run, choose_remedy(run, assessment.damage, is_underfitted=is_underfitted))
     elif losses:
         verdict.add_cause(
-            "The data teach a narrow task, and the model became worse at others."
-            if assessment.select("loss")
-            else "What the data teach has carried over to other requests.",
+            losses[0].reason,
             _describe_largest(losses),
             "If that is not what you want, use the model only for its task, or train it again with "
             f"{Caller.of(run).format_change(RunSettings.of(run).retain())}.",
         )
 
     # Next to certain damage, uncertain findings would only distract.
-    unverified = assessment.select("unverified")
-    is_metric_passed = verdict.user_metric is not None and verdict.result in GAINS
-    if unverified and is_metric_passed:
-        verdict.warnings.append(_describe_largest(unverified))
-    elif unverified and not assessment.damage:
-        defects = ",".join(sorted({finding.defect for finding in unverified}))
-        verdict.add_cause(
-            _describe_largest(unverified),
-            "The policy may satisfy your reward without answering, so read the responses. If they are right, name "
-            f"the defect in train.accept_defects=[{defects}].",
-        )
+    if (uncertain := assessment.select("unconfirmed")) and not assessment.damage:
+        defects = ",".join(sorted({finding.defect for finding in uncertain}))
+        sentences = [
+            _describe_largest(uncertain),
+            *dict.fromkeys(finding.reason for finding in uncertain),
+            f"Read the responses. If they are right, name the defect in train.accept_defects=[{defects}].",
+        ]
+        if verdict.result is Result.UNCONFIRMED:
+            verdict.add_cause(*sentences)
+        else:
+            verdict.warnings.append(" ".join(sentences))
 
-    tolerated = assessment.select("outranked", "offset", "noted")
-    if tolerated:
+    if tolerated := assessment.select("warning"):
         verdict.warnings.append(_describe_largest(tolerated))
-    suspected = assessment.select("suspected")
-    if suspected and not assessment.damage:
-        advice = "There are too few prompts to tell whether this is damage, so read the responses."
-        verdict.warnings.append(f"{_describe_largest(suspected)} {advice}")
 
 
 def choose_remedy(run: Run, damage: list[DefectFinding], *, is_underfitted: bool = False) -> Fix:
@@ -346,8 +339,7 @@ def _describe_responses(check: Check) -> ResponseReport:
     findings: list[Row] = []
     for finding in check.assessment.findings:
         fields = {name: value for name, value in asdict(finding).items() if name != "examples"}
-        flags = {"is_damage": finding.status == "damage", "is_suspected": finding.status == "suspected"}
-        findings.append(fields | flags | {"change": finding.possible_change.as_dict()})
+        findings.append(fields | {"change": finding.possible_change.as_dict()})
 
     ungraded = dict(list_ungraded(check.record))
     for finding in filter(_is_still_looping, check.assessment.findings):
@@ -372,7 +364,7 @@ def _choose_examples(check: Check) -> list[Row]:
     """Return an example of each of the two largest findings, or two of the only one. Their prompts differ."""
     start = check.record["start"]
     model = check.record["model"]
-    findings = check.assessment.damage or check.assessment.select("loss", "taught", "suspected", "unverified")
+    findings = check.assessment.damage or check.assessment.select("specialised", "unconfirmed")
 
     examples: dict[str, Row] = {}
     for finding in islice(cycle(findings), 2):

@@ -114,7 +114,7 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
         lines.append("The model ranks responses better, but no large change was found in those that it writes.")
     findings = list(map(as_mapping, as_list(responses.get("findings"))))
     ungraded = as_mapping(responses.get("ungraded"))
-    if not any(map(_is_harm, findings)):
+    if all(finding.get("status") == "none" for finding in findings):
         graded = {as_text(finding.get("responses")) for finding in findings} - ungraded.keys()
         places = [f"in the {SET_NAMES[name]}" for name in (EVERYDAY, QUESTIONS, EARLIER) if name in graded]
         if decodings := " and ".join(name for name in (GREEDY, SAMPLED) if name in graded):
@@ -125,12 +125,6 @@ def _format_checks(verdict: Mapping[str, Any]) -> list[str]:
     if counts := [f"{number(covered[name])} {label}" for name, label in COVERAGE_LABELS.items() if name in covered]:
         lines.append(f"The check covered {', '.join(counts)}.")
     return lines + [f"Not checked in full: {as_text(sentence)}" for sentence in ungraded.values()]
-
-
-def _is_harm(finding: Mapping[str, Any]) -> bool:
-    """Return whether a finding affects the result. The findings of older runs have the two flags, but no status."""
-    is_flagged = bool(finding.get("is_damage") or finding.get("is_suspected"))
-    return is_flagged or finding.get("status") in ("loss", "taught", "unverified", "noted")
 
 
 def _list_changes(verdict: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -233,7 +227,7 @@ def format_for_card(verdict: Mapping[str, Any]) -> list[str]:
     """Return the verdict as a Markdown list. A card may be published, so it quotes no path and none of the data."""
     lines = [f"**{format_headline(verdict)}**", as_text(as_mapping(verdict.get("selection")).get("text", ""))]
     for finding in map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("findings"))):
-        if _is_harm(finding):
+        if finding.get("status") != "none":
             subject = f"{finding['after']:.0%} of the {SET_NAMES[finding['responses']]}"
             lines.append(f"{subject} {DESCRIPTIONS[finding['defect']]} ({finding['before']:.0%} before training).")
     changes = _list_changes(verdict)

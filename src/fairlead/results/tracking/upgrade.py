@@ -8,6 +8,7 @@ a conversion may be repeated, and a run whose files were converted only in part 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -393,6 +394,25 @@ def upgrade_metrics[T](stored: Mapping[str, T]) -> dict[str, T]:
         name = "loss/preferred_imitation" if is_policy_gradient else "loss/preferred_likelihood"
         row[name] = row.pop("loss/safeguard")
     return row
+
+
+_STATUSES = {
+    **dict.fromkeys(("unchanged", "accepted"), "none"),
+    **dict.fromkeys(("outranked", "offset", "noted"), "warning"),
+    **dict.fromkeys(("suspected", "unverified"), "unconfirmed"),
+    **dict.fromkeys(("loss", "taught"), "specialised"),
+}
+
+
+def upgrade_summary(stored: Stored) -> dict[str, Any]:
+    """Convert the findings of the verdict in summary.json. At first, they had two flags in place of a status."""
+    summary = deepcopy(dict(stored))
+    with suppress(KeyError, TypeError, AttributeError):  # Not every run has findings.
+        for finding in summary["verdict"]["responses"]["findings"]:
+            by_flags = "damage" if finding.get("is_damage") else "suspected" if finding.get("is_suspected") else "none"
+            status = finding.get("status", by_flags)
+            finding["status"] = _STATUSES.get(status, status)
+    return summary
 
 
 def upgrade_reward_meta(stored: Stored, folder: Path) -> dict[str, Any]:
