@@ -191,10 +191,10 @@ def test_two_ranks_time_and_sample_their_model_together(shard):
 
 def test_a_large_file_is_offered_fewer_rows_for_all_stages(read_estimate):
     write_rows(Path("pairs.jsonl"), prefer_kind, 5000)
-    ((settings, hours),) = re.findall(
-        r"^  (data.limit.*) \(about (.*) h\)$", read_estimate(fairlead.align), re.MULTILINE
+    ((settings, minutes),) = re.findall(
+        r"^  (data.limit.*) \(about (.*) min\)$", read_estimate(fairlead.align), re.MULTILINE
     )
     assert settings == "data.limit=300 run.name=align-2"
 
-    limited = re.match(r"estimated time: about (.*?) h", read_estimate(fairlead.align, system.split_command(settings)))
-    assert float(limited[1]) == pytest.approx(float(hours), rel=0.2)
+    limited = re.match(r"estimated time: about (.*?) min", read_estimate(fairlead.align, system.split_command(settings)))
+    assert float(limited[1]) == pytest.approx(float(minutes), rel=0.2)
