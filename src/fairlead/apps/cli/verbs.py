@@ -8,7 +8,6 @@ import os
 import re
 import sys
 import time
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -454,7 +453,6 @@ def main() -> None:
     if os.getcwd() not in sys.path:  # A console script does not search here, but `module:function` needs that.
         sys.path.append(os.getcwd())
     logging.getLogger("bitsandbytes").setLevel(logging.ERROR)  # It warns about kernels that it could download.
-    warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated", FutureWarning)  # peft reads it.
     try:
         _refuse_ranks()
         _refuse_dashes()

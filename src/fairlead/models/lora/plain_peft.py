@@ -58,7 +58,6 @@ _ignore_old_torchao()
 def hide_spurious_warnings() -> Iterator[None]:
     """Hide the warnings about creating or loading an adapter that the user can do nothing about."""
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "`is_gradient_checkpointing` is deprecated", FutureWarning)
         # peft applies these patterns to fused experts, but looks for matches only among modules.
         warnings.filterwarnings("ignore", r"The following \w+_pattern keys .*gate_up_proj'\]", RuntimeWarning)
         yield
