@@ -196,5 +196,7 @@ def test_a_large_file_is_offered_fewer_rows_for_all_stages(read_estimate):
     )
     assert settings == "data.limit=300 run.name=align-2"
 
-    limited = re.match(r"estimated time: about (.*?) min", read_estimate(fairlead.align, system.split_command(settings)))
+    limited = re.match(
+        r"estimated time: about (.*?) min", read_estimate(fairlead.align, system.split_command(settings))
+    )
     assert float(limited[1]) == pytest.approx(float(minutes), rel=0.2)
