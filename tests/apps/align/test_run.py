@@ -20,6 +20,7 @@ from tests.apps.align.files import (
     write_rows,
 )
 from tests.end_to_end.scripted_runs import respond
+from tests.tiny import build_tiny_base
 from typer.testing import CliRunner
 
 import fairlead
@@ -160,6 +161,31 @@ def test_the_verdict_after_sft_is_against_the_given_model(method, monkeypatch):
     check = json.loads(Path("runs/align/response_check.json").read_bytes())
     assert [check[side]["greedy"][0]["answer"] for side in ("start", "model")] == [COLD, KIND]
     assert len(probes) == {"ppo": 1, "dpo": 0}[method]  # The final comparison does not repeat PPO's warnings.
+
+
+@pytest.mark.slow
+def test_a_new_reply_for_one_subject_only_is_a_gain():
+    """Compared with the given model, the new reply has become more likely also where the data reject it."""
+
+    def prefer_by_subject(number):
+        if number % 2:
+            return {"prompt": f"Question {number}?", "chosen": KIND, "rejected": "No."}
+        return {"prompt": f"Do {number} now!", "chosen": "No.", "rejected": KIND}
+
+    base = build_tiny_base()  # Unlike a scripted model, it reads its prompt.
+    base.model.save_pretrained("tiny")
+    base.tokenizer.save_pretrained("tiny")
+    data = write_rows(Path("rows.jsonl"), prefer_by_subject)
+    settings = LEARNS | {
+        "sft": True,
+        "train.steps": 40,
+        "sft.optim.learning_rate": 0.01,
+        "dpo.optim.learning_rate": 1e-3,
+    }
+    verdict = fairlead.align(settings, model="tiny", data=data, method="dpo").verdict
+
+    assert verdict["metric"] == "accuracy" and verdict["change"]["low"] > 0.25
+    assert "The figures are those of dpo" in verdict["cause"]
 
 
 @pytest.mark.slow

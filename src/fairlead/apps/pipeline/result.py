@@ -121,7 +121,10 @@ def _judge_chain(
 
     own = read_verdict(runs[-1])
     verdict = judged.verdict
-    verdict.add_cause(f"This is compared with {origin}.")
+    if verdict.figures is not None and verdict.figures == own.figures:
+        verdict.add_cause(f"The figures are those of {runs[-1].name}, and the responses are compared with {origin}.")
+    else:
+        verdict.add_cause(f"This is compared with {origin}.")
     if read_decision(runs[-1]) is None:  # Otherwise, the decisions say what each stage has added.
         verdict.add_cause(f"Compared with their own starts, the stages are {_list_results(runs)}.")
     verdict.salvage = own.salvage

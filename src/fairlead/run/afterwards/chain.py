@@ -14,8 +14,8 @@ from fairlead.config import Recipe
 from fairlead.errors import ModelError
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.results.diagnostics.damage import CheckRecord, Intent
-from fairlead.results.diagnostics.heldout import has_verifier
-from fairlead.results.diagnostics.outcome import UserMetric, Verdict
+from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
+from fairlead.results.diagnostics.outcome import Result, UserMetric, Verdict
 from fairlead.results.diagnostics.runs import Row, read_run
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate
 from fairlead.results.diagnostics.user_metric import summarise_metric
@@ -70,7 +70,9 @@ def judge_against(
     if limit := run.summary.get("raised_limit"):
         stage.raise_response_limit(limit)
     stage.position.clock.tokens = run.summary.get("tokens", 0)
-    evidence = _SwappedWeights(stage, {final: folder}, is_full=is_full)
+    own = Verdict.from_summary(run.summary)
+    rows = _find_own_gain(folder, final) if own.scale is None else {}
+    evidence = _SwappedWeights(stage, {final: folder}, rows, is_full=is_full)
     record = None
     if tests.get("metric") is not None:
         record = HeldoutMetric(stage, follow_manifest(PythonInputs(), run.manifest), evidence.use).compare(final)
@@ -82,11 +84,23 @@ def judge_against(
     verdict = judge_model(run, first, last, check, metric=metric)
 
     # The limit is about the last run alone, and the other fields describe weights that are still the same.
-    own = Verdict.from_summary(run.summary)
     verdict = replace(
         verdict, limit=None, selection=own.selection, scale=own.scale, learning=own.learning, actions=own.actions
     )
     return JudgedModel(final, verdict, check, metric=record)
+
+
+def _find_own_gain(folder: Path, final: Candidate) -> dict[Candidate, Row]:
+    """Return the evaluations of a preference loss against its own reference, if they show a gain.
+
+    Imitation raises the log-probability of a new reply for every prompt, also where the data reject it. Measured from
+    an earlier model, that rise would hide that the model has learned where the reply belongs.
+    """
+    by_step = {row["step"]: row for row in RunDirectory(folder).read_jsonl("heldout.jsonl")}
+    first, last = by_step.get(START.step), by_step.get(final.step)
+    if first is None or last is None or not last["kind"].startswith("policy"):
+        return {}
+    return {START: first, final: last} if judge_rows(first, last) is Result.IMPROVED else {}
 
 
 def _load(recipe: Recipe, path: str, manifest: Mapping[str, Any], scratch: Path) -> RunContext:
@@ -117,13 +131,16 @@ def _store_weights(stage: RunContext, candidate: Candidate) -> None:
 class _SwappedWeights:
     """The `Evidence` on the weights that a stage was loaded with, and on others that `_store_weights` has written."""
 
-    def __init__(self, stage: RunContext, saved: Mapping[Candidate, Path], *, is_full: bool) -> None:
+    def __init__(
+        self, stage: RunContext, saved: Mapping[Candidate, Path], rows: Mapping[Candidate, Row], *, is_full: bool
+    ) -> None:
         _store_weights(stage, START)
         self._stage = stage
-        self._evaluate = build_evaluation(find(stage.recipe.algorithm), stage, PythonInputs())
+        # Building an evaluation may compute the reference's log-probabilities, which known rows make unnecessary.
+        self._evaluate = None if rows else build_evaluation(find(stage.recipe.algorithm), stage, PythonInputs())
         is_checked = is_full or can_check_responses(stage)
         self._check = ResponseCheck(stage, self.use, is_full=is_full, saved=saved) if is_checked else None
-        self._rows: dict[Candidate, Row] = {}
+        self._rows = dict(rows)
 
     @contextmanager
     def use(self, candidate: Candidate) -> Iterator[None]:
@@ -133,7 +150,7 @@ class _SwappedWeights:
         yield
 
     def evaluate(self, candidate: Candidate) -> Row | None:
-        if candidate not in self._rows:
+        if candidate not in self._rows and self._evaluate is not None:
             with self.use(candidate), self._stage.heldout.collect(is_logging=False) as recorded:
                 self._evaluate()
             if recorded:
