@@ -7,11 +7,11 @@ import os
 import sys
 from pathlib import Path
 
-from benchmarks.learning.records import COMMITTED, read_records
+from benchmarks.learning.records import COMMITTED, LATER, read_records
 from benchmarks.learning.replay import ARCHIVE, format_replay, read_archive, update_archive
 from benchmarks.learning.run import Runner
 from benchmarks.learning.statistics import is_worse
-from benchmarks.learning.tables import TABLES, format_change
+from benchmarks.learning.tables import TABLES, format_change, format_verdicts
 from benchmarks.learning.tasks import PRETRAINED_TASKS, TASKS
 from benchmarks.learning.variants import DEFAULT, QUESTIONS, SEEDS, VARIANTS, Variant
 
@@ -67,6 +67,9 @@ def main() -> int:
     out: Path = options.out or work / COMMITTED.name
     if options.tables:
         print_tables(options.out or COMMITTED)
+        later = read_records(options.out or LATER)
+        print(f"\nchange:\n\n{format_change(later, read_records(COMMITTED))}")
+        print(f"\nverdicts on the reserved tasks:\n\n{format_verdicts(later, is_reserved=True)}")
         return 0
     if options.replay:
         print(format_replay(read_records(COMMITTED), read_archive(ARCHIVE)))

@@ -10,6 +10,8 @@ from benchmarks.common.results_file import BENCHMARKS
 from benchmarks.learning.data import Row
 
 COMMITTED = BENCHMARKS / "results" / "learning.jsonl"
+LATER = COMMITTED.with_name("learning-later.jsonl")
+"""Runs of the present defaults and verdict. They cannot be paired with the variants of the committed records."""
 
 
 class Key(NamedTuple):

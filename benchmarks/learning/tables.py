@@ -150,12 +150,12 @@ def find_truth(run: Row) -> str:
     return worse if is_worse(run) else clear if is_clear_gain(run) else small
 
 
-def format_verdicts(records: Records) -> str:
+def format_verdicts(records: Records, *, is_reserved: bool = False) -> str:
     """Count the runs of all variants, because the defaults alone give few bad models.
 
     Of a variant that no longer exists, only the runs that the replay needs are stored, so they are no fair sample.
     """
-    runs = [run for key, run in records.items() if key.variant in VARIANTS and key.task not in RESERVED]
+    runs = [run for key, run in records.items() if key.variant in VARIANTS and (key.task in RESERVED) == is_reserved]
     counts = Counter(
         (next(each for each in Result if run["verdict"].startswith(each)), find_truth(run)) for run in runs
     )

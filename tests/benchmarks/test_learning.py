@@ -6,11 +6,11 @@ import pytest
 from benchmarks.learning import goals, world
 from benchmarks.learning.__main__ import select_variants
 from benchmarks.learning.data import draw_rows, split_prompts
-from benchmarks.learning.records import COMMITTED, Key, append_record, read_records
+from benchmarks.learning.records import COMMITTED, LATER, Key, append_record, read_records
 from benchmarks.learning.replay import ARCHIVE, format_replay, read_archive, replay_verdict, save_texts, update_archive
 from benchmarks.learning.rewards import count_keywords, verify_answer
 from benchmarks.learning.statistics import compare_variants, estimate_iqm, is_clear_gain, is_worse
-from benchmarks.learning.tables import TABLES, format_units, format_verdicts
+from benchmarks.learning.tables import TABLES, format_change, format_units, format_verdicts
 from benchmarks.learning.tasks import TASKS
 from benchmarks.learning.trial import Change, apply_change, run_trial
 from benchmarks.learning.variants import RESERVED, TUNING, UNITS, VARIANTS, list_seeds
@@ -119,6 +119,13 @@ def test_the_page_shows_the_committed_records_which_all_come_from_one_commit():
         table = format_question(records)
         has_rows = table.count("\n") > 1
         assert not has_rows or table in page, name
+
+
+def test_the_page_shows_the_later_records():
+    later = read_records(LATER)
+    page = PAGE.read_text("utf-8")
+    assert format_change(later, read_records(COMMITTED)) in page
+    assert format_verdicts(later, is_reserved=True) in page
 
 
 @pytest.mark.slow
