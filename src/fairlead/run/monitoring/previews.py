@@ -8,6 +8,7 @@ from typing import Any
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt
 from fairlead.algorithms.shared.measurement.sampling import RunSampler
+from fairlead.data.heldout import prompt_key
 from fairlead.errors import RanksError, describe_error
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.tracking import RunDirectory
@@ -17,6 +18,8 @@ from fairlead.run.memory.decoding import SAMPLE_TOKENS
 from fairlead.types import Conversation, Progress, Prompt, Sampling, Text
 from fairlead.utils import messages
 from fairlead.utils.devices import keep_random_state
+
+MAX_SEARCHED_RECORDS = 1000
 
 
 class SampledResponses:
@@ -86,14 +89,17 @@ def _get_last_message(prompt: Conversation) -> str:
 
 
 def choose_preview_prompts(stage: RunContext, number: int) -> list[Prompt]:
-    """Return the prompts for sample previews: the first held-out prompts that fit, or else the first training
-    prompts.
-    """
-    records = stage.eval_records or stage.records
-    prompts = [
-        Prompt(record.text[:60]) if isinstance(record, Text) else as_prompt(record)
-        for record in islice(records, 16 * number)
-    ]
+    """Return different prompts for sample previews: the first held-out ones that fit, or else training prompts."""
+    records = islice(stage.eval_records or stage.records, MAX_SEARCHED_RECORDS + 16 * number)
+    distinct: dict[str | int, Prompt] = {}
+    for position, record in enumerate(records):
+        prompt = Prompt(record.text[:60]) if isinstance(record, Text) else as_prompt(record)
+        # A file may have many pairs for each prompt, but an environment makes a new problem from the same row.
+        distinct.setdefault(prompt_key(prompt) if stage.toolbox is None else position, prompt)
+        if len(distinct) == 16 * number:
+            break
+
+    prompts = list(distinct.values())
     if not prompts:
         return []
     fitting, _ = stage.renderer.prompts(stage.renderer.shorten_prompts(prompts, stage.renderer.max_prompt_length))
