@@ -131,6 +131,12 @@ def test_the_card_of_a_merge_names_its_base_on_the_hub_and_the_differences(tmp_p
     assert "the licence of owner/base also applies" in body
 
 
+def test_only_the_card_of_an_adapter_says_how_to_merge_it(tmp_path: Path) -> None:
+    assert "fairlead merge" not in write_and_read_card(tmp_path, None)[1]
+    (tmp_path / "adapter_config.json").write_text(json.dumps({"base_model_name_or_path": "owner/base"}))
+    assert "`fairlead merge FOLDER --out MERGED`" in write_and_read_card(tmp_path, None)[1]
+
+
 def test_the_card_of_an_adapter_names_peft_as_its_library(tmp_path: Path) -> None:
     settings = {"base_model_name_or_path": "owner/base", "task_type": "SEQ_CLS"}
     (tmp_path / "adapter_config.json").write_text(json.dumps(settings))

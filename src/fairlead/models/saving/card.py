@@ -60,6 +60,7 @@ def write_card(
         _describe_origin(_list_stages(recipe, base), base),
         _format_section("Verdict", format_for_card(verdict.as_dict()) if verdict.result else []),
         _describe_scoring(folder) if _is_reward_model(folder) else _describe_chat(folder),
+        _MERGE_ADVICE if (folder / "adapter_config.json").is_file() else "",
         _format_section("Data", [line for line, _ in datasets]),
         _format_section("Method", _describe_method(recipe, manifest)),
         _format_section("Results", _tabulate_results(evaluation, summary)),
@@ -121,6 +122,9 @@ def _describe_chat(folder: Path) -> str:
     )
 
 
+_MERGE_ADVICE = """This folder has only an adapter, which needs its base model. For a model that loads by itself on
+another machine, run `fairlead merge FOLDER --out MERGED`.
+"""
 _CHAT_EXAMPLE = """## Use
 
 ```python
