@@ -75,6 +75,12 @@ def test_lower_perplexity_is_better_and_the_best_run_is_listed_first(tmp_path: P
     assert changes.index("a gold") < changes.index("b gold")
 
 
+def test_the_headline_has_the_verdict_on_every_run_but_not_on_its_stages(tmp_path: Path):
+    results = {"one": "worse", "two/sft": "damaged", "two": "improved"}
+    runs = [write_run(tmp_path / name, summary={"verdict": {"result": result}}) for name, result in results.items()]
+    assert "one: worse. two: improved." in build_page(*runs).text
+
+
 def test_a_run_without_an_evaluation_has_a_headline(tmp_path: Path):
     rows = [{"step": 1, "eval/loss": 2.5}, {"step": 9, "loss": 1.0}, {"step": 10, "eval/loss": 1.25}]
     page = build_page(write_run(tmp_path / "dpo", metrics=rows))

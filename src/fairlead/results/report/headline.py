@@ -121,12 +121,18 @@ def _describe_unscored(run: Run, baselines: Mapping[str, Run | None]) -> str:
 
 
 def _describe_training(runs: list[Run]) -> str:
-    """Summarise the last run that has a verdict or a logged loss."""
-    for run in reversed(runs):
-        verdict = describe_verdict(as_mapping(run.summary.get("verdict")))
-        if verdict:
-            return f"{run.name}: {verdict['result']}. {verdict['sentence']}".rstrip()
+    """Give the verdict on each run that has one, or else the last logged loss."""
+    folders = {run.path for run in runs}
+    sentences = [
+        f"{run.name}: {verdict['result']}. {verdict['sentence']}".rstrip()
+        for run in runs
+        if folders.isdisjoint(run.path.parents)  # The verdict on a pipeline includes its stages.
+        and (verdict := describe_verdict(as_mapping(run.summary.get("verdict"))))
+    ]
+    if sentences:
+        return " ".join(sentences)
 
+    for run in reversed(runs):
         for metric, label in (("eval/loss", "held-out loss"), ("loss", "training loss")):
             points = run.points(metric)
             if points:
