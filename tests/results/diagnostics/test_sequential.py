@@ -84,3 +84,8 @@ def test_the_error_in_one_direction_stays_below_5_percent_without_the_limit():
 def test_the_power_and_the_median_length_are_those_in_the_manual(win_rate, result, share, num_votes):
     shares, length = simulate(win_rate)
     assert shares[result] == pytest.approx(share, abs=0.015) and length == num_votes
+
+
+def test_thousands_of_votes_are_decided():
+    assert (decide_votes(5000, 100), decide_votes(100, 5000)) == (Result.IMPROVED, Result.WORSE)
+    assert decide_votes(5000, 5000) is Result.UNCHANGED

@@ -8,6 +8,7 @@ most half of the time, the chance that it ever reaches 1/alpha is at most alpha,
 from __future__ import annotations
 
 import math
+from itertools import accumulate
 
 from fairlead.results.diagnostics.outcome import Result
 
@@ -23,8 +24,11 @@ def compute_evidence(wins: int, losses: int) -> float:
     """Return the mean of (2q)^wins (2 - 2q)^losses over win rates q that are uniform between 1/2 and 1."""
     count = wins + losses
     # The integral is an incomplete beta function, which for whole numbers is a sum of binomial coefficients.
-    tail = sum(math.comb(count + 1, each) for each in range(wins + 1))
-    return tail / ((count + 1) * math.comb(count, wins))
+    tail = sum(accumulate(range(wins), lambda term, each: term * (count + 1 - each) // (each + 1), initial=1))
+    try:
+        return tail / ((count + 1) * math.comb(count, wins))
+    except OverflowError:  # A labelling task can have thousands of votes.
+        return math.inf
 
 
 def decide_votes(wins: int, losses: int) -> Result:
