@@ -189,6 +189,19 @@ def test_two_ranks_time_and_sample_their_model_together(shard):
     assert "eval/missing" in output
 
 
+def test_a_listener_gets_the_estimate_and_can_end_the_run_before_its_first_step():
+    def end_run(lines):
+        raise InterruptedError(*lines)
+
+    token = show.FORECAST_LISTENER.set(end_run)
+    try:
+        with pytest.raises(InterruptedError, match="estimated time"):
+            fairlead.train("dpo", model=save_model(Path("chat")), data=write_rows(Path("pairs.jsonl"), prefer_kind))
+    finally:
+        show.FORECAST_LISTENER.reset(token)
+    assert not list(Path("runs").rglob("metrics.jsonl"))
+
+
 def test_a_large_file_is_offered_fewer_rows_for_all_stages(read_estimate):
     write_rows(Path("pairs.jsonl"), prefer_kind, 5000)
     ((settings, minutes),) = re.findall(

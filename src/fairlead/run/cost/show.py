@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
@@ -19,6 +20,8 @@ from fairlead.training.checkpoint import list_kept_steps
 from fairlead.utils import messages
 
 EPISODE_SETTINGS = ("tools", "environment_factory", "agent")
+FORECAST_LISTENER = ContextVar[Callable[[list[str]], object]]("forecast_listener", default=lambda _: None)
+"""It receives the lines of the estimate before the first step, and can end the run there by raising an exception."""
 
 
 @contextmanager
@@ -35,6 +38,7 @@ def announce_cost(
     """
     forecast = forecast_run(stage, requested, later_stages) if stage.recipe.tracking.console else None
     if forecast is None:
+        FORECAST_LISTENER.get()([])
         yield None
         return
 
@@ -46,6 +50,7 @@ def announce_cost(
         lines = []
     for line in lines:
         say(line)
+    FORECAST_LISTENER.get()(lines)
 
     own = forecast.own
     if not saved_steps and own.preparation >= SHORT_SECONDS:
