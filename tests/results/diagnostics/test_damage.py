@@ -296,3 +296,11 @@ def test_a_doubled_word_is_repetitive_although_normal_responses_repeat_some_word
     response = ParsedResponse([words.index(word) for word in words], answer=text)
     norms = Norms(RepetitionLimit(2, 0.05), allows_echoes=False)
     assert (measure_defects(response, norms)["repetitive"] >= MIN_SEVERITY) == is_repetitive
+
+
+@pytest.mark.parametrize(("fix", "has_limit"), [("optim.kl_budget=0.5", False), ("dpo.beta=0.3", True)])
+def test_a_run_is_not_advised_to_move_further_and_to_lower_its_budget(fix, has_limit):
+    recipe = {"algorithm": "dpo", "auto": ["optim.learning_rate"], "optim": {"kl_budget": 2}}
+    logs = {"metrics": [{"step": 1, "steering/kl": 2.0}], "alarms": [{"step": 1, "alarm": "length", "fix": [fix]}]}
+    run = Run("run", Path("run"), {}, {}, {}, [], recipe=recipe, **logs)
+    assert (judge_model(run, build_row(0, 0), build_row(1, 1), None).limit is not None) == has_limit

@@ -101,11 +101,17 @@ def judge_model(
 
     if verdict.length_baseline is not None and verdict.length_baseline.raises_doubt(learning):
         verdict.warnings.insert(0, f"{verdict.length_baseline.describe()}.")
-    if verdict.result in (Result.IMPROVED, Result.UNCHANGED):
+    if verdict.result in (Result.IMPROVED, Result.UNCHANGED) and not _is_told_to_slow_down(run):
         verdict.limit = RunSettings.of(run).describe_limit(Caller.of(run))
     verdict.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
     verdict.warnings += explain_falling_reward(run)
     return verdict
+
+
+def _is_told_to_slow_down(run: Run) -> bool:
+    """Return whether an alarm advises a smaller KL budget, which advice to move further would contradict."""
+    fixes = (as_text(setting) for alarm in run.alarms for setting in as_list(alarm.get("fix")))
+    return any(setting.startswith("optim.kl_budget=") for setting in fixes)
 
 
 def revise_result(run: Run, verdict: Verdict) -> None:
