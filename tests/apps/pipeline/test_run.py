@@ -26,6 +26,7 @@ from fairlead.apps.pipeline.spec import read_pipeline
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError, DataError, FairleadError, Interrupted, RunError
 from fairlead.results.tracking import RunDirectory, tree_sha256
+from fairlead.training.checkpointer import Checkpointer
 
 STAGES = list(PIPELINE["stages"])
 
@@ -273,6 +274,22 @@ def test_a_stop_signal_leaves_an_interrupted_summary_and_names_the_stage(tmp_pat
     assert caught.value.hint == "run the same command to resume"
     summary = json.loads((tmp_path / "sums" / "summary.json").read_text())
     assert (summary["status"], list(summary["stages"])) == ("interrupted", ["prepared"])
+
+
+def test_a_stop_signal_in_the_last_step_of_a_stage_stops_before_the_next_stage(tmp_path, monkeypatch):
+    after_step = Checkpointer.after_step
+
+    def signal_at_the_end(self, progress):
+        if progress.step == progress.num_steps:
+            signal.raise_signal(signal.SIGTERM)
+        after_step(self, progress)
+
+    monkeypatch.setattr(Checkpointer, "after_step", signal_at_the_end)
+    pairs = write_pairs(tmp_path / "pairs.jsonl")
+    with pytest.raises(Interrupted, match="stopped by SIGTERM"):
+        run_pipeline(PIPELINE, [f"data.path={pairs}"], folder=tmp_path / "sums", say=lambda _: None)
+    summary = json.loads((tmp_path / "sums" / "summary.json").read_text())
+    assert (summary["status"], list(summary["stages"])) == ("interrupted", ["prepared", "pretrain"])
 
 
 @pytest.mark.slow

@@ -43,12 +43,13 @@ from fairlead.apps.pipeline.spec import (
 from fairlead.apps.pipeline.steps import isolate_stage
 from fairlead.apps.pipeline.stored import announce_removed_values, complete_markers
 from fairlead.apps.pipeline.task import Task, prefix_errors, resolve_task
-from fairlead.errors import Interrupted, RunError
+from fairlead.errors import Interrupted, RunError, Terminated
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import MARKER_VERSION
 from fairlead.run.afterwards.revision import REVISED_FILE
 from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.interventions.objective import preview_job, preview_objective
+from fairlead.run.loop.signals import note_stop_signals
 from fairlead.utils import messages, system
 from fairlead.utils.files import move
 
@@ -156,8 +157,7 @@ class _Execution:
             if num_jobs > 1:
                 run_stages(self.pipeline.stages, num_jobs, self._visit, self.say)
             else:
-                for stage in self.pipeline.stages:
-                    self._visit(stage, None)
+                self._visit_in_order()
             status = "finished"
             self.data.release()
         except (KeyboardInterrupt, Interrupted):
@@ -170,6 +170,14 @@ class _Execution:
                     summary = self._publish_best_so_far() | summary
                 self.home.write_json("summary.json", summary)
         return summary
+
+    def _visit_in_order(self) -> None:
+        with note_stop_signals() as signals:
+            for stage in self.pipeline.stages:
+                if signals:
+                    error_type = Terminated if signals[0].name == "SIGTERM" else Interrupted
+                    raise error_type(f"stopped by {signals[0].name}", hint="run the same command to resume")
+                self._visit(stage, None)
 
     def _publish_best_so_far(self) -> dict[str, Any]:
         """Hand over the best model of the stages that were decided, and return its summary. That loads no model."""

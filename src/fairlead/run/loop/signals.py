@@ -6,6 +6,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 STOP_RETURN_CODES = (130, 143, -signal.SIGINT, -signal.SIGTERM, CONTROL_C_EXIT)
 """The return codes of a process that was asked to stop."""
 STOP_FILE = ".stop"
+_RECEIVED = ContextVar[list[signal.Signals]]("received_stop_signals")
 
 
 class StopRequest:
@@ -49,6 +51,7 @@ def stop_signals(checkpointer: Checkpointer, say: Callable[[str], None]) -> Iter
             signal.signal(number, handler)
 
     def request_stop(number: int, _: Any) -> None:
+        _RECEIVED.get([]).append(signal.Signals(number))
         checkpointer.stop_reason = signal.Signals(number).name
         say(f"{checkpointer.stop_reason}: saving after this step; repeat the signal to stop immediately")
         restore_handlers()
@@ -59,6 +62,16 @@ def stop_signals(checkpointer: Checkpointer, say: Callable[[str], None]) -> Iter
         yield
     finally:
         restore_handlers()
+
+
+@contextmanager
+def note_stop_signals() -> Iterator[list[signal.Signals]]:
+    """Yield a list of the stop signals that runs in the block receive. A run in its last step finishes regardless."""
+    token = _RECEIVED.set([])
+    try:
+        yield _RECEIVED.get()
+    finally:
+        _RECEIVED.reset(token)
 
 
 @contextmanager
