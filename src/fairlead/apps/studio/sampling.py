@@ -13,7 +13,7 @@ import numpy as np
 
 from fairlead.apps.studio.labels import Labels
 from fairlead.apps.studio.processes import Commands, wait_for_command
-from fairlead.data.comparisons import read_items
+from fairlead.data.comparisons import read_comparisons
 from fairlead.data.sources import read_rows, write_jsonl
 from fairlead.errors import ConfigError
 from fairlead.results.tracking import RunDirectory
@@ -67,7 +67,7 @@ def _run_job(commands: Commands, labels: Labels, task: str, job: Mapping[str, An
 
     def add_responses() -> None:
         files = [result for _, result in job["steps"][-len(job["models"]) :]]
-        items = list(read_items(",".join(files), job["models"]))
+        items = read_comparisons(files, job["models"])[0]
         identical = labels.read_note(task, "identical", [])
         labels.add(task, items)
         for prompt, responses in items:
