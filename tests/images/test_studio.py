@@ -27,7 +27,7 @@ def test_a_labeller_sees_the_image_and_the_labels_keep_it(browser, tmp_path):
         page = open_page(browser, studio, "ann")
         page.goto(f"{studio.address.partition('?')[0]}#/label")
         page.fill("[name=name]", "photos")
-        page.fill("[name=file]", "pairs.csv")
+        page.get_by_label("Or enter a path").fill("pairs.csv")
         page.click("text=Create task")
         page.wait_for_function("() => document.querySelector('.question img')?.naturalWidth === 320")
         prefer_the_shorter(page, 2)

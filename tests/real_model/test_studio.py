@@ -73,18 +73,19 @@ def test_three_rounds_give_more_correct_and_finished_responses(chat_model, brows
     try:
         page = open_page(browser, studio, "script")
         page.goto(f"{studio.address.partition('?')[0]}#/label")
-        for name, value in {"name": "short", "file": "prompts.jsonl", "models": str(chat_model)}.items():
-            page.fill(f"[name={name}]", value)
+        page.fill("[name=name]", "short")
+        page.get_by_label("Or enter a path").fill("prompts.jsonl")
+        page.fill("[name=model]", str(chat_model))
         page.fill("[name=settings]", f"data.limit={PROMPTS_PER_ROUND} seed=0")
         page.click("text=Create task")
         label_new_comparisons(page)
         for number in range(1, ROUNDS + 1):
             page.click("text=Start the next round")
-            page.wait_for_selector("text=New comparisons will appear here")
+            page.click("text=Vote on its comparisons", timeout=NO_TIMEOUT)
             label_new_comparisons(page)
             card = page.locator(".verdict", has_text=f"short-round-{number} against").inner_text()
             print(" ".join(card.split()))
-            assert "95 % interval" in card and "earlier comparisons" not in card
+            assert "Prompts so far" in card and "earlier comparisons" not in card
         page.wait_for_selector("text=Runs on these labels")
         page.screenshot(path=tmp_path / "results.png", full_page=True)
     finally:

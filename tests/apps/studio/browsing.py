@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
+import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +16,10 @@ from typing import Any
 
 import psutil
 import pytest
+import uvicorn
 from tests.inference.serving.servers import free_port
+
+from fairlead.apps.studio.app import create_app
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 needs_browser = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on the path")
@@ -24,12 +29,12 @@ FLAGS = ["--disable-gpu", "--no-first-run", "--disable-background-networking", "
 class Studio:
     """This class runs the studio in a subprocess that can be killed."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.port = folder, free_port()
+    def __init__(self, folder: Path, *options: str) -> None:
+        self.folder, self.port, self.options = folder, free_port(), options
         self.start()
 
     def start(self) -> None:
-        arguments = ["studio", str(self.folder), "--port", str(self.port), "--no-browser"]
+        arguments = ["studio", str(self.folder), "--port", str(self.port), "--no-browser", *self.options]
         command = [sys.executable, "-m", "fairlead", *arguments]
         self.process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, cwd=self.folder.parent)
         assert self.process.stderr is not None
@@ -60,6 +65,34 @@ def browser() -> Iterator[Any]:
         chromium.close()
 
 
+@pytest.fixture
+def url(tmp_path: Path) -> Iterator[str]:
+    """Serve `tmp_path` in a thread. The token is "secret"."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        config = uvicorn.Config(create_app(tmp_path, "secret", ("127.0.0.1",)), log_config=None, ws="none")
+        server = uvicorn.Server(config)
+        thread = threading.Thread(target=server.run, args=([listener],))
+        thread.start()
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+        server.should_exit = True
+        thread.join()
+
+
+@pytest.fixture
+def page(browser: Any, url: str) -> Iterator[Any]:
+    """A page of the owner. The test fails on a script error, an injected image or a request to another server."""
+    context, problems = browser.new_context(), []
+    context.on("weberror", lambda error: problems.append(str(error.error)))
+    context.on("request", lambda request: request.url.startswith(url) or problems.append(request.url))
+    context.on("console", lambda message: "Content Security Policy" in message.text and problems.append(message.text))
+    page = context.new_page()
+    page.goto(f"{url}/?token=secret")
+    yield page
+    num_images = page.locator("img").count()
+    context.close()
+    assert problems == [] and num_images == 0
+
+
 def open_page(browser: Any, studio: Studio, person: str, **options: Any) -> Any:
     """Open a page for one labeller. A script error on the page fails the test."""
     page = browser.new_context(**options).new_page()
@@ -82,7 +115,7 @@ def prefer_the_shorter(page: Any, number: int) -> None:
 
 
 def vote(page: Any, key: str) -> None:
-    """Press a shortcut, and wait until the label is saved."""
-    before = page.locator("[aria-live]").first.inner_text()
+    """Press a shortcut once the comparison takes votes, and wait until the label is saved."""
+    shown = page.wait_for_selector("[data-choice]:enabled")
     page.keyboard.press(key)
-    page.wait_for_function("text => document.querySelector('[aria-live]').innerText !== text", arg=before)
+    shown.wait_for_element_state("hidden")

@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import shutil
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from starlette.testclient import TestClient
+from tests.apps.studio.owner import commands as commands
 from tests.evaluation.conftest import Runs, settings
 from tests.evaluation.conftest import runs as runs
 
-from fairlead.apps.studio import auth, chat, uploads
-from fairlead.apps.studio.app import create_app, encode_server_sent_events
+from fairlead.apps.studio import auth, uploads
+from fairlead.apps.studio.app import create_app
+from fairlead.apps.studio.jobs import find_process
 from fairlead.apps.studio.labels import Labels
-from fairlead.apps.studio.processes import Commands, find_process
 from fairlead.apps.studio.runs import list_runs, read_details
 from fairlead.config import Recipe
-from fairlead.data.records import load_records
 from fairlead.data.sources.labels import FILE
 from fairlead.evaluation.data import load_held_out
 from fairlead.evaluation.opening import open_runs
@@ -66,7 +64,7 @@ def test_requests_without_the_token_or_from_another_origin_are_rejected(client: 
 def test_a_run_is_served_with_its_curves_and_other_paths_are_rejected(client: TestClient) -> None:
     (run,) = client.get("/api/runs").json()["runs"]
     assert (run["name"], run["status"], run["step"], run["model"]) == ("policy", "finished", 3, "policy")
-    assert len(client.get("/api/run", params={"name": "policy"}).json()["curves"]["loss"]) >= 2
+    assert len(client.get("/api/run", params={"name": "policy"}).json()["shown"]["curves"]["loss"]) >= 2
     for name in ("..", "../..", "/etc", "nothing"):
         response = client.get("/api/run", params={"name": name})
         assert response.status_code == 400 and "there is no run named" in response.json()["error"]
@@ -79,10 +77,10 @@ def test_the_time_of_a_finished_run_includes_its_check(client: TestClient, runs:
 
 
 def test_labels_are_collected_exported_and_turned_into_a_training_command(
-    client: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: TestClient, tmp_path: Path, commands: Any
 ) -> None:
     task = {"name": "mine", "file": str(tmp_path / "pairs.jsonl"), "guidelines": "Be kind."}
-    assert client.post("/api/tasks", json=task).json() == {"new": 3, "old": 0, "is_busy": False}
+    assert client.post("/api/tasks", json=task).json()["new"] == 3
     person = {"task": "mine", "person": "ann"}
     body = {**person, "stage": "dpo", "model": "policy", "settings": "train.steps=2"}
     assert "mine has no comparisons yet" in client.post("/api/runs", json=body).json()["error"]
@@ -91,21 +89,18 @@ def test_labels_are_collected_exported_and_turned_into_a_training_command(
         assert set(item["answers"][0]) == {"text"}  # The model name is hidden.
         item = client.post("/api/vote", json={**person, "item": item["id"], "order": item["order"], "choice": 0}).json()
     assert client.post("/api/export", json=person).json()["files"] == {"mine.jsonl": 3}
-    started: list[list[str]] = []
-    process = SimpleNamespace(pid=1)
-    monkeypatch.setattr(Commands, "begin", lambda _, name, arguments: started.append([name, *arguments]) or process)
     command = client.post("/api/runs", json=body).json()["command"]
     folder = tmp_path / "runs"
     assert command == (
         f"fairlead train dpo model.path={folder}/policy data.path=studio:{folder}/mine run.directory={folder} "
         "run.name=dpo-mine train.steps=2"
     )
-    assert started == [] and client.post("/api/runs", json=body | {"start": True}).json()["process"] == 1
-    assert started[0][:3] == ["dpo-mine", "train", "dpo"]
-    monkeypatch.setattr(Commands, "states", lambda _: ({"dpo-mine"}, {}))
-    listed = client.get("/api/runs").json()["runs"]
-    assert [(run["name"], run["status"]) for run in listed] == [("dpo-mine", "starting"), ("policy", "finished")]
-    assert "run.name=dpo-mine-2 " in client.post("/api/runs", json=body).json()["command"]
+    assert (
+        "train.step"
+        in client.post("/api/runs", json=body | {"settings": "train.step=2", "start": True}).json()["error"]
+    )
+    assert commands.started == [] and client.post("/api/runs", json=body | {"start": True}).json()["name"] == "dpo-mine"
+    assert commands.started == [command.split()[1:]]
 
 
 def test_an_unfinished_run_resumes_with_the_labels_that_it_started_with(client: TestClient, tmp_path: Path) -> None:
@@ -128,12 +123,12 @@ def test_an_unfinished_run_resumes_with_the_labels_that_it_started_with(client: 
 
 def test_the_held_out_set_of_a_run_does_not_change_when_labels_are_added(runs: Runs, tmp_path: Path) -> None:
     labels = Labels(tmp_path / "runs" / FILE)
-    labels.begin("mine")
+    labels.create("mine")
     labels.add("mine", [(f"{n}?", [{"text": f"Yes, {n}."}, {"text": "No."}]) for n in range(40)])
 
     def label(first: int, last: int) -> None:
         for item in range(first, last):
-            labels.vote(item, "ann", 0, [0, 1])
+            labels.vote("mine", item, "ann", 0, [0, 1])
 
     label(1, 21)
     source = {"data.path": f"studio:{tmp_path}/runs/mine", "data.eval_fraction": 0.2, "model.path": str(runs.reference)}
@@ -165,15 +160,18 @@ def test_password_users_can_label_but_cannot_use_other_endpoints(
     assert list(client.get("/api/quality", params={"task": "mine"}).json()["people"]) == ["bob"]
     assert bob.get("/api/history", params={"task": "mine", "person": "ann"}).json()["total"] == 1  # Bob's history.
     for method, path in (("GET", "/api/runs"), ("POST", "/api/tasks"), ("POST", "/api/runs"), ("POST", "/api/people"),
-                         ("GET", "/report"), ("POST", "/api/answer"), ("POST", "/api/upload"), ("GET", "/api/backup"),
-                         ("GET", "/api/run/log"), ("GET", "/api/dashboard"), ("POST", "/api/align")):  # fmt: skip
+                         ("GET", "/report"), ("GET", "/api/chats"), ("POST", "/api/upload"), ("GET", "/api/backup"),
+                         ("GET", "/api/run/log"), ("GET", "/api/compare"), ("POST", "/api/align")):  # fmt: skip
         assert bob.request(method, path, json={}).status_code == 403, path
     forged = bob.cookies["fairlead"].strip('"').rpartition(".")[0] + "." + "0" * 64
     stranger = TestClient(client.app, base_url="http://localhost:8321", cookies={"fairlead": forged})
     assert stranger.get("/api/tasks").status_code == 401
-    client.post("/api/people", json={"name": "bob", "password": "another one"})
+    for name in ("bob", " Bob "):
+        assert "already a labeller" in client.post("/api/people", json={"name": name, "password": "another one"}).text
+    assert bob.get("/api/tasks").json()[0].keys().isdisjoint(("problem", "job", "awaited", "start"))
+    client.post("/api/people/password", json={"name": "bob", "password": "another one"})
     assert bob.get("/api/tasks").status_code == 401 and sign_in("another one").get("/api/tasks").status_code == 200
-    assert client.post("/api/people", json={"name": "bob"}).json() == []
+    assert client.post("/api/people/remove", json={"name": "bob"}).json() == []
 
 
 @pytest.mark.slow
@@ -185,7 +183,7 @@ def test_ordering_by_a_reward_stores_a_priority_for_each_comparison(
     assert client.post("/api/order", json={"task": "mine", "rewards": "reward"}).json() == {"is_busy": True}
     (task,) = wait_until_idle(client)
     assert task["problem"] is None
-    labels = client.app.routes[0].endpoint.__self__.labels  # type: ignore[attr-defined]
+    labels = Labels(tmp_path / "runs" / FILE)
     assert len(labels._query("select * from disputes where nats > 0")) == 3
 
 
@@ -208,88 +206,19 @@ def test_a_running_process_is_detected_regardless_of_the_lock_timestamp(tmp_path
     assert find_process(tmp_path) is None  # The process is alive but has released the lock.
 
 
-def test_a_pipeline_is_listed_with_its_stages_and_can_be_resumed(
-    client: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    home = tmp_path / "runs/chain"
-    home.mkdir()
-    stages = "{sft: {train: sft, data.path: a.jsonl}, dpo: {train: dpo, model.path: '${sft}', data.path: b.jsonl}}"
-    (home / "pipeline.yaml").write_text(f"stages: {stages}\n")
-    for name, output in (("sft", "abc"), ("dpo", None)):
-        (home / name).mkdir()
-        (home / name / "recipe.yaml").write_text("algorithm: sft\n")
-        (home / name / ".stage.json").write_text(json.dumps({"output": output}))
-    listed = {run["name"]: run for run in list_runs(tmp_path / "runs")}
-    assert [*listed][:3] in (["chain", "chain/sft", "chain/dpo"], ["chain", "chain/dpo", "chain/sft"])
-    chain = listed["chain"]
-    assert (chain["status"], chain["step"], chain["steps"], chain["stage"]) == ("stopped", 1, 2, "dpo")
-    started: list[list[str]] = []
-    process = SimpleNamespace(pid=1)
-    monkeypatch.setattr(Commands, "begin", lambda _, name, arguments: started.append([name, *arguments]) or process)
-    client.post("/api/run/resume", json={"name": "chain"})
-    assert started == [["chain", "resume", str(home)]]
-
-
-def test_insufficient_memory_for_a_second_model_is_reported(
-    client: TestClient, runs: Runs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "runs/other").symlink_to(runs.reference)
-    free = iter([10e9, 10e9, 4e9])
-    monkeypatch.setattr(chat, "_get_free_memory", lambda _: next(free, 10e9))
-    body = {"models": ["policy", "other"], "turns": [{"role": "user", "content": "Tea?"}]}
-    with client.stream("POST", "/api/answer", json=body) as response:
-        (event,) = [json.loads(line.removeprefix("data: ")) for line in response.iter_lines() if line]
-    assert "which takes 6.0 GB: 4.0 GB are free" in event["error"]
-    with client.stream("POST", "/api/answer", json=body | {"models": ["policy"]}) as response:
-        assert "error" not in next(response.iter_lines())
-
-
-def test_responses_are_streamed_and_a_preference_is_stored_as_a_label(client: TestClient) -> None:
-    turns = [{"role": "user", "content": "Do you like tea?"}]
-    body = {"models": ["policy"], "turns": turns, "settings": {"max_new_tokens": 5, "temperature": 0}}
-    with client.stream("POST", "/api/answer", json=body) as response:
-        events = [json.loads(line.removeprefix("data: ")) for line in response.iter_lines() if line]
-    assert events[-1]["done"] and events[-1]["tokens"] == len(events) - 1 <= 5 and "score" not in events[-1]
-    assert events[-1]["finished"] is False and events[-1]["tokens"] == 5
-    with client.stream("POST", "/api/answer", json=body | {"settings": {"seed": "x"}}) as response:
-        assert "ValueError" in next(response.iter_lines())  # The requests below show that the worker has survived.
-    with client.stream("POST", "/api/answer", json=body | {"reward": "rule:length"}) as response:
-        *_, last = [json.loads(line.removeprefix("data: ")) for line in response.iter_lines() if line]
-    assert isinstance(last["score"], float)
-    with client.stream("POST", "/api/answer", json=body | {"models": ["nothing/here"]}) as response:
-        assert "error" in json.loads(next(response.iter_lines()).removeprefix("data: "))
-    answers = [{"model": "policy", "text": "Yes."}, {"model": "other", "text": "No."}]
-    for ordered, choice in ((answers, 0), (answers[::-1], 1)):
-        client.post("/api/prefer", json={"person": "ann", "turns": turns, "answers": ordered, "choice": choice})
-    client.post("/api/export", json={"task": "chat"})
-    (task,) = client.get("/api/tasks").json()
-    assert (task["items"], task["labels"]) == (1, 2)
-
-
-def test_generation_stops_when_the_browser_disconnects() -> None:
-    ended: list[str] = []
-
-    def generate() -> Generator[dict[str, Any]]:
-        try:
-            while True:
-                yield {"text": "on and on"}
-        finally:
-            ended.append("yes")
-
-    async def leave_early() -> None:
-        events = encode_server_sent_events(generate())
-        assert "on and on" in await anext(events)
-        await events.aclose()
-
-    asyncio.run(leave_early())
-    assert ended == ["yes"]
-
-
 def test_invalid_requests_return_an_explanation(client: TestClient) -> None:
     for path, body, message in (
-        ("/api/next", {"task": "x", "person": " "}, "invalid labeller name ''"),
+        ("/api/undo", {"task": "x", "person": " "}, "invalid labeller name ''"),
         ("/api/next", {}, "the request is malformed"),
         ("/api/tasks", {"name": "x", "file": "missing.jsonl"}, "missing.jsonl"),
+        ("/api/next", [], "the request is malformed"),
+        ("/api/align", {"model": "policy", "file": "a.csv", "settings": "a='b"}, "that is not closed"),
+        ("/api/align", {"model": "policy", "file": "a.csv", "name": "sft 1/5"}, "invalid run name 'sft 1/5'"),
+        ("/api/align", {"model": "policy", "file": "a.csv", "name": "x" * 300}, "invalid run name"),
+        ("/api/align", {"model": "policy", "file": "a.csv", "name": "policy"}, "such as policy-2"),
+        ("/api/align", {"model": "policy", "file": "a.csv", "settings": "run.name=policy"}, "such as policy-2"),
+        ("/api/align", {"model": "policy", "file": "a.csv", "name": "Labels"}, "is taken"),
+        ("/api/run/resume", {"name": "policy"}, "is already finished"),
         ("/api/run/stop", {"name": "policy"}, "is not running on this machine"),
         ("/api/runs", {"stage": "ppo", "task": "x", "model": "policy"}, "cannot train 'ppo' on labels"),
     ):
@@ -297,17 +226,20 @@ def test_invalid_requests_return_an_explanation(client: TestClient) -> None:
         assert response.status_code == 400 and message in response.json()["error"], response.text
 
 
-@pytest.mark.slow
-def test_a_failed_background_command_reports_its_error(client: TestClient) -> None:
-    client.post("/api/tasks", json={"name": "mine", "file": "", "guidelines": "Be kind."})
-    body = {"name": "mine", "file": "missing.jsonl", "models": "policy"}
-    assert client.post("/api/tasks", json=body).json()["is_busy"]
-    (task,) = wait_until_idle(client)
-    assert task["guidelines"] == "Be kind." and "missing.jsonl" in task["problem"]
-    assert "no prompts to respond to" in client.post("/api/tasks", json=body | {"file": ""}).json()["error"]
-    for models in ("policy, policy", "a, b, c"):
-        response = client.post("/api/tasks", json=body | {"models": models})
-        assert "one or two different models" in response.json()["error"]
+def test_a_task_whose_models_cannot_respond_is_not_created(client: TestClient, runs: Runs, tmp_path: Path) -> None:
+    body = {"name": "mine", "file": str(tmp_path / "pairs.jsonl"), "models": "policy"}
+    for change, message in (
+        ({"file": "missing.jsonl"}, "missing.jsonl"),
+        ({"file": ""}, "no prompts to respond to"),
+        ({"models": "policy, policy"}, "one or two different models"),
+        ({"models": "a, b, c"}, "one or two different models"),
+        ({"models": "polcy"}, "polcy does not exist"),
+        ({"models": str(runs.reward)}, "is a reward model"),
+        ({"settings": "top_q=1"}, "top_q"),
+    ):
+        assert message in client.post("/api/tasks", json=body | change).json()["error"]
+    assert client.get("/api/tasks").json() == []
+    assert "is a reward model" in client.post("/api/align", json=body | {"model": str(runs.reward)}).json()["error"]
 
 
 def test_downsampled_curves_keep_the_last_point_and_every_evaluation(tmp_path: Path) -> None:
@@ -322,7 +254,7 @@ def test_downsampled_curves_keep_the_last_point_and_every_evaluation(tmp_path: P
 def test_an_upload_stays_in_its_folder_and_becomes_a_task(name: str, client: TestClient, tmp_path: Path) -> None:
     content = b"prompt,response_a,response_b\nWhich tea?,Assam.,Bancha.\n"
     path = Path(client.post("/api/upload", params={"name": name}, content=content).json()["file"])
-    assert path.parent == tmp_path / "runs/labels/uploads" and path.read_bytes() == content
+    assert path.parent.parent == tmp_path / "runs/labels/uploads" and path.read_bytes() == content
     assert client.post("/api/tasks", json={"name": "tea", "file": str(path)}).json()["new"] == 1
 
 
@@ -335,20 +267,10 @@ def test_a_rejected_upload_leaves_no_file(client: TestClient, tmp_path: Path, mo
     ):
         response = client.post("/api/upload", params={"name": name}, content=content)
         assert response.status_code == 400 and message in response.json()["error"]
-    assert list((tmp_path / "runs/labels/uploads").iterdir()) == []
+    assert list((tmp_path / "runs/labels/uploads").glob("*/*")) == []
 
 
-def test_a_downloaded_backup_keeps_a_chat_label_with_its_truncated_response(client: TestClient, tmp_path: Path) -> None:
-    answers = [{"model": "a", "text": "Because of the", "finished": False}, {"model": "b", "text": "No."}]
-    turns = [{"role": "user", "content": "Why?"}]
-    client.post("/api/prefer", json={"person": "ann", "turns": turns, "answers": answers, "choice": 0})
-    (tmp_path / "backup/labels").mkdir(parents=True)
-    (tmp_path / "backup" / FILE).write_bytes(client.get("/api/backup").content)
-    (record,), _ = load_records(f"studio:{tmp_path}/backup/chat", Preference)
-    assert (record.chosen, record.finished) == ("Because of the", (False, True))
-
-
-@pytest.mark.parametrize(("route", "size"), [("/enter", 20_000), ("/api/markdown", 17_000_000)])
+@pytest.mark.parametrize(("route", "size"), [("/enter", 20_000), ("/api/chats", 17_000_000)])
 def test_a_request_that_is_too_large_is_refused(client: TestClient, route: str, size: int) -> None:
     response = client.post(route, content=iter([b"x" * size]))  # A chunked request does not state its length.
     assert response.status_code == 413

@@ -33,3 +33,17 @@ def test_html_links_and_images_stay_text(text):
 def test_no_text_is_hidden_from_the_labeller():
     assert render_markdown("[note]: https://example.com") == "<p>[note]: https://example.com</p>\n"
     assert render_markdown("<!-- a -->\r\nb\u202e") == "<p>&lt;!-- a --&gt;<br />\nb[U+202E]</p>\n"
+
+
+@pytest.mark.parametrize("text", ["2*3*4 = 24", "(a+b)*c*(d)", "2**3**2", "__init__ and _x_", r"\(x\) in C:\*"])
+def test_the_marks_of_formulas_and_code_are_shown(text):
+    assert render_markdown(text) == f"<p>{text}</p>\n"
+
+
+def test_a_list_keeps_its_numbers():
+    assert re.findall(r'<li value="(\d+)">', render_markdown("5. five\n7. seven\n1. one")) == ["5", "7", "1"]
+
+
+@pytest.mark.parametrize("text", ["| a |\n|---|\n| b | surplus |", "```python and words\nx\n```"])
+def test_a_text_of_which_markdown_would_drop_a_part_is_shown_as_it_is(text):
+    assert render_markdown(text) == f'<p class="prose">{text}</p>\n'

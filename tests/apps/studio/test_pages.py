@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
-import re
-import socket
-import threading
 
 import pytest
-import uvicorn
 from playwright.sync_api import expect
 from tests.apps.studio.browsing import browser as browser
-from tests.apps.studio.browsing import needs_browser
+from tests.apps.studio.browsing import needs_browser, vote
+from tests.apps.studio.browsing import page as page
+from tests.apps.studio.browsing import url as url
 from tests.apps.voting.ballots import build_pairs, write_votable_run
 from tests.results.report.run_directories import write_run
 
-from fairlead.apps.studio import app, chat
 from fairlead.apps.studio.labels import Labels
 from fairlead.data.sources.labels import FILE
 
@@ -35,8 +32,8 @@ def write_online_run(folder, day, slope, **files):
     )
 
 
-@pytest.fixture
-def url(tmp_path):
+@pytest.fixture(autouse=True)
+def _write_runs(tmp_path):
     change = {"mean": 0.5, "low": 0.3, "high": 0.7, "n": 40}
     verdict = {"result": "improved", "metric": "reward", "before": 0.25, "after": 0.75, "change": change}
     write_online_run(
@@ -49,27 +46,6 @@ def url(tmp_path):
     )
     (tmp_path / "alpha/train.log").write_text(f"loading the model {HOSTILE}\n")
     write_online_run(tmp_path / "beta", 2, 0.01)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        config = uvicorn.Config(app.create_app(tmp_path, "secret", ("127.0.0.1",)), log_config=None, ws="none")
-        server = uvicorn.Server(config)
-        thread = threading.Thread(target=server.run, args=([listener],))
-        thread.start()
-        yield f"http://127.0.0.1:{listener.getsockname()[1]}"
-        server.should_exit = server.force_exit = True
-        thread.join()
-
-
-@pytest.fixture
-def page(browser, url):
-    """A page of the owner. The test fails on a script error, an injected image or a request to another server."""
-    page, problems = browser.new_page(), []
-    page.on("pageerror", lambda error: problems.append(str(error)))
-    page.on("request", lambda request: request.url.startswith(url) or problems.append(request.url))
-    page.on("console", lambda message: "Content Security Policy" in message.text and problems.append(message.text))
-    page.goto(f"{url}/?token=secret")
-    yield page
-    assert problems == [] and page.locator("img").count() == 0
-    page.close()
 
 
 def assert_fits_a_phone(page):
@@ -102,7 +78,8 @@ def test_a_run_page_has_the_verdict_four_charts_samples_settings_and_the_log(pag
     expect(page.locator(".chart .annotation")).to_have_count(4)  # Each main chart marks the alarm.
     page.locator(".chart .nsewdrag").first.hover(position={"x": 265, "y": 60})
     expect(page.locator(".hoverlayer").first).to_contain_text("train: 0.625")
-    for title in ("All other metrics", "Settings", "Log"):
+    expect(page.locator(".example .prose")).to_have_text([HOSTILE, "written at 0", "written at 10"])
+    for title in ("Samples", "All other metrics", "Settings", "Log"):
         page.locator("summary", has_text=title).click()
     expect(page.locator(".section .chart h3")).to_have_text(["grad_norm"])
     expect(page.locator(".sample .prose")).to_have_text([HOSTILE, "written at 0", "written at 10"])
@@ -132,12 +109,12 @@ def test_an_uploaded_file_is_labelled_and_a_skipped_comparison_is_reviewed(page,
     file = {"name": "samples.jsonl", "mimeType": "text/plain", "buffer": "\n".join(rows).encode()}
     page.get_by_label("Upload a file").set_input_files(file)
     page.get_by_text("Create task").click()
-    expect(page.get_by_text("Why?")).to_have_count(1)
+    expect(page.locator(".question")).to_contain_text("Why?")
+    assert sorted(page.locator(".answer .prose").all_inner_texts()) == sorted(text for text, _ in responses)
+    page.get_by_label("Render Markdown").check()
     expect(page.locator(".markdown pre .nb")).to_have_text("print")
     expect(page.locator(".answer", has_text="Truncated").locator("strong")).to_have_text("Bold")
-    page.get_by_label("Show raw text").check()
-    expect(page.get_by_text("**Bold**, because")).to_be_visible()
-    page.keyboard.press("s")
+    vote(page, "s")
     expect(page.locator(".notice")).to_contain_text("You have labelled every comparison.")
     assert_fits_a_phone(page)
     page.get_by_role("link", name="Review").click()
@@ -150,63 +127,34 @@ def test_an_uploaded_file_is_labelled_and_a_skipped_comparison_is_reviewed(page,
     assert_fits_a_phone(page)
 
 
-def test_the_counter_follows_comparisons_that_arrive_and_a_labeller_can_sign_in(page, url, browser, tmp_path):
+def test_the_counter_follows_comparisons_that_arrive(page, url, tmp_path):
     page.request.post(f"{url}/api/tasks", data={"name": "tea"})
-    page.request.post(f"{url}/api/people", data={"name": "bob", "password": "a long one"})
-    labeller = browser.new_page()
-    labeller.goto(url)
-    labeller.get_by_label("Name").fill("bob")
-    labeller.get_by_label("Password").fill("a long one")
-    labeller.get_by_role("button", name="Sign in").click()
-    labeller.get_by_role("link", name="tea").click()
-    expect(labeller.locator("[aria-live]")).to_contain_text("0 of 0 comparisons")
+    page.goto(f"{url}/#/label/tea")
+    expect(page.locator("[aria-live]")).to_contain_text("0 of 0 comparisons")
     (tmp_path / "tea.csv").write_text("prompt,response_a,response_b\nWhich tea?,Assam.,Bancha.\n")
-    page.request.post(f"{url}/api/tasks", data={"name": "tea", "file": str(tmp_path / "tea.csv")})
-    expect(labeller.locator("[aria-live]")).to_contain_text("0 of 1 comparison done")
-    assert "null" not in labeller.inner_text("body")
+    page.request.post(f"{url}/api/task/add", data={"task": "tea", "file": str(tmp_path / "tea.csv")})
+    expect(page.locator("[aria-live]")).to_contain_text("0 of 1 comparison done")
+    expect(page.locator(".answer")).to_have_count(2)
+    assert "null" not in page.inner_text("body")
 
 
-@pytest.mark.slow
-def test_the_chat_sends_its_system_prompt_and_keeps_the_conversation(page, url, monkeypatch):
-    requests = []
-
-    def respond(_self, models, turns, settings, reward=""):
-        requests.append((turns, settings["max_new_tokens"]))
-        yield {"at": 0, "done": True, "text": f"*Reply {len(requests)}* {HOSTILE}", "finished": False}
-
-    def send(message):
-        page.get_by_label("Message").fill(message)
-        page.get_by_role("button", name="Send").click()
-
-    monkeypatch.setattr(chat.ChatWorker, "answer", respond)
-    page.goto(f"{url}/#/chat?alpha")
-    page.get_by_label("System prompt").fill("Be brief.")
-    page.get_by_label("Max new tokens").fill("12")
-    send("Tea?")
-    expect(page.locator(".answer em")).to_have_text(["Reply 1"])
-    page.reload()
-    expect(page.locator(".answer")).to_contain_text("Truncated")
-    send("Milk?")
-    expect(page.locator(".answer em")).to_have_text(["Reply 1", "Reply 2"])
-    turns, max_new_tokens = requests[1]
-    assert [turn["content"] for turn in turns] == ["Be brief.", "Tea?", f"*Reply 1* {HOSTILE}", "Milk?"]
-    assert (turns[0]["role"], max_new_tokens) == ("system", 12)
-    assert_fits_a_phone(page)
-    page.get_by_text("New conversation").click()
-    page.reload()
-    expect(page.get_by_label("System prompt")).to_have_value("Be brief.")
-    expect(page.locator(".answer")).to_have_count(0)
+def test_the_list_keeps_the_keyboard_focus_while_a_run_changes(page, tmp_path):
+    page.get_by_label("Select beta").focus()
+    with (tmp_path / "beta/metrics.jsonl").open("a") as metrics:
+        metrics.write('{"step": 11, "objective/scores": 0.5}\n')
+    expect(page.get_by_text("reward 0.5")).to_be_visible()
+    expect(page.get_by_label("Select beta")).to_be_focused()
 
 
 def test_the_results_name_the_winner_and_a_task_can_be_renamed_deleted_and_restored(page, url, tmp_path):
     labels = Labels(tmp_path / FILE)
-    labels.begin("tea")
+    labels.create("tea")
     labels.add("tea", [(f"q{n}", [{"text": "a", "model": "alpha"}, {"text": "b", "model": "beta"}]) for n in range(10)])
     for item in range(1, 11):
-        labels.vote(item, "me", int(item > 3), [0, 1])
+        labels.vote("tea", item, "me", 1 if item > 1 else "tie", [0, 1])
     page.goto(f"{url}/#/label/tea")
     page.click("text=See the results")
-    expect(page.locator(".verdict")).to_contain_text(re.compile(r"beta wins 70 % \(95 % interval.*more prompts will"))
+    expect(page.locator(".verdict")).to_contain_text("Betterbeta wins 95 % of the comparisons")
     assert_fits_a_phone(page)
     page.click(".tabs >> text=Label")
     page.click("text=Rename or delete")
@@ -241,7 +189,7 @@ def test_the_button_of_a_run_leads_to_blind_votes_and_their_result_to_the_verdic
     page.get_by_role("link", name="Vote blindly").click()
     for key, number in ((None, 1), ("t", 2), ("u", 1)):
         if key:
-            page.keyboard.press(key)
+            vote(page, key)
         expect(page.get_by_text(f"Pair {number} of at most 20")).to_be_visible()
 
     for number in range(1, 8):

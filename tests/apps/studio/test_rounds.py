@@ -1,55 +1,23 @@
 """The studio's feedback loop, and the care of its tasks. Commands are imitated, so no model is loaded."""
 
 import json
-import random
-from pathlib import Path
-from types import SimpleNamespace
+import shutil
 
 import pytest
-from tests.apps.studio.owner import Owner
-from tests.results.report.run_directories import write_run
+import yaml
+from tests.apps.studio.owner import Owner, imitate
+from tests.apps.studio.owner import commands as commands
 
-from fairlead.apps.studio import labels as labels_module
 from fairlead.apps.studio.labels import Labels
-from fairlead.apps.studio.markup import render_markdown
-from fairlead.apps.studio.processes import Commands
-from fairlead.apps.studio.rounds import measure_win_rates
 from fairlead.data.records import load_records
-from fairlead.data.sources import get_revision, read_rows, write_jsonl
+from fairlead.data.sources import get_revision, write_jsonl
+from fairlead.data.sources.labels import FILE
 from fairlead.types import Preference
 
 
 @pytest.fixture
-def commands(monkeypatch):
-    """Record each command, and write what it would. A model responds with its name, except to "same"."""
-    record = SimpleNamespace(started=[], fails=False)
-
-    def start(_self, _name, arguments):
-        record.started.append(arguments)
-        settings = dict(argument.split("=", 1) for argument in arguments if "=" in argument)
-        if record.fails:
-            return SimpleNamespace(wait=lambda: 130)
-        if arguments[0] == "train":
-            run = Path(settings["run.directory"], settings["run.name"])
-            write_run(run, recipe={"data": {"path": settings["data.path"]}}, summary={"status": "finished"})
-            (run / "model").mkdir()
-        else:
-            _, model, prompts, _, out, _, count, *_ = arguments
-            texts = [row.data["prompt"] for row in read_rows(prompts)][: int(settings.get("data.limit", 100))]
-            responses = [f"{Path(model).name} {sample}" for sample in range(int(count))]
-            rows = [
-                {"prompt": text, "response": text if text == "same" else each} for text in texts for each in responses
-            ]
-            write_jsonl(out, rows)
-        return SimpleNamespace(wait=lambda: 0)
-
-    monkeypatch.setattr(Commands, "_start", start)
-    return record
-
-
-@pytest.fixture
 def owner(tmp_path, commands, monkeypatch):
-    monkeypatch.setattr(labels_module, "REPEAT_PROBABILITY", 0.0)
+    monkeypatch.setattr("fairlead.apps.studio.labels.REPEAT_PROBABILITY", 0.0)
     prompts = [f"q{number}" for number in range(30)]
     write_jsonl(tmp_path / "prompts.jsonl", [{"prompt": text} for text in [*prompts[:15], "same", *prompts[15:]]])
     return Owner(tmp_path / "runs")
@@ -60,69 +28,151 @@ def create_task(owner, tmp_path):
     return owner.post("tasks", name="tea", file=file, models="org/sft", settings="data.limit=10 top_k=9")
 
 
-def test_each_round_restarts_from_the_first_model_and_meets_the_previous_one_on_new_prompts(owner, commands, tmp_path):
+@pytest.fixture
+def labelled(owner, tmp_path):
     create_task(owner, tmp_path)
     owner.prefer("tea", "sft 0")
-    assert owner.get("wins", task="tea") == [] and owner.post("round", task="tea") == {"run": "tea-round-1"}
+    return owner
+
+
+def read_stages(folder):
+    return yaml.safe_load((folder / "pipeline.yaml").read_text())["stages"]
+
+
+def read_status(owner, name):
+    return owner.get("run", name=name)["run"]["status"]
+
+
+def test_each_round_restarts_from_the_first_model_and_meets_the_previous_one_on_new_prompts(labelled, tmp_path):
+    owner = labelled
+    assert owner.get("wins", task="tea") == {"standings": [], "unused_prompts": 21}
+    assert owner.post("round", task="tea") == {"run": "tea-round-1"}
     owner.prefer("tea", "round-1")
     owner.post("round", task="tea")
     owner.prefer("tea", "round-1")
-    trainings = [arguments for arguments in commands.started if arguments[0] == "train"]
-    assert [arguments[1:4] for arguments in trainings] == [
-        ["dpo", "model.path=org/sft", f"data.path=studio:{tmp_path}/runs/tea"]
-    ] * 2
-    assert all("top_k=9" in arguments for arguments in commands.started if arguments[0] == "generate")
-    pairs = load_records(f"studio:{tmp_path}/runs/tea", Preference)[0]
+
+    source = f"studio:{tmp_path}/runs/tea"
+    for number in (1, 2):
+        stages = read_stages(tmp_path / f"runs/tea-round-{number}")
+        assert stages["dpo"]["model.path"] == "org/sft" and stages["dpo"]["data.path"].startswith(f"{source}@")
+        assert stages["old-responses"]["top_k"] == stages["new-responses"]["top_k"] == 9
+    pairs = load_records(source, Preference)[0]
     assert len({pair.prompt for pair in pairs}) == len(pairs) == 29
-    second, first = owner.get("wins", task="tea")
-    assert (first["new"], first["old"], first["result"], first["rate"]["mean"]) == (
-        "tea-round-1",
-        "org/sft",
-        "better",
-        0.95,
-    )
-    assert (first["votes"], first["identical"], first["reused_prompts"]) == (9, 1, 0)
+
+    second, first = owner.get("wins", task="tea")["standings"]
+    assert (first["new"], first["old"], first["result"], first["rate"]) == ("tea-round-1", "org/sft", "better", 0.95)
+    assert (first["wins"], first["identical"], first["reused_prompts"]) == (9, 1, 0)
     assert (second["new"], second["old"], second["result"]) == ("tea-round-2", "tea-round-1", "worse")
     assert owner.get("tasks")[0]["identical"] == 1
 
 
-def test_a_round_without_labels_is_refused(owner, tmp_path):
+def test_a_round_that_cannot_start_changes_nothing(owner, tmp_path):
     create_task(owner, tmp_path)
     assert "has no comparisons yet" in owner.post("round", task="tea")["error"]
+    owner.prefer("tea", "sft 0")
+    assert "dpo.bet" in owner.post("round", task="tea", settings="dpo.bet=1")["error"]
+    assert owner.get("runs")["runs"] == [] and owner.post("round", task="tea") == {"run": "tea-round-1"}
 
 
-def test_a_restarted_studio_finishes_the_job_of_a_task(owner, commands, tmp_path):
-    commands.fails = True
+def test_the_comparisons_of_a_round_can_be_labelled_by_themselves(owner, tmp_path):
     create_task(owner, tmp_path)
-    commands.fails = False
-    for _ in range(2):
-        (restarted := Owner(tmp_path / "runs")).wait()
-    assert restarted.get("tasks")[0]["items"] == 10 and len(commands.started) == 2
+    owner.get("tasks")
+    owner.post("vote", task="tea", person="me", item=1, order=[0, 1], choice=0)
+    owner.post("round", task="tea")
+    owner.prefer("tea", "round-1", round="tea-round-1")
+    task = owner.get("task", task="tea", person="me")
+    assert (task["items"], task["done"], task["rounds"]) == (19, 10, [{"name": "tea-round-1", "items": 9, "done": 9}])
+
+
+@pytest.mark.parametrize("end", [{"status": "stopped"}, {"status": "failed", "error": "no such model"}])
+@pytest.mark.parametrize("is_in_terminal", [False, True])
+def test_an_unfinished_round_waits_for_a_resume_and_then_adds_its_comparisons(
+    labelled, commands, tmp_path, end, is_in_terminal
+):
+    commands.end = end
+    labelled.post("round", task="tea")
+    commands.started.clear()
+    commands.end = {"status": "finished"}
+
+    restarted = Owner(tmp_path / "runs")
+    (awaited,) = restarted.get("task", task="tea")["awaited"]
+    assert (awaited["status"], awaited["error"], commands.started) == (end["status"], end.get("error"), [])
+
+    folder = tmp_path / "runs/tea-round-1"
+    if is_in_terminal:
+        (folder / ".lock").touch()
+        imitate(["resume", str(folder)])
+    else:
+        restarted.post("run/resume", name="tea-round-1")
+    task = restarted.get("task", task="tea")
+    assert (task["items"], task["awaited"], read_status(restarted, "tea-round-1")) == (19, [], "finished")
+
+
+def test_stopped_generation_stays_stopped_until_it_is_resumed_even_under_another_name(owner, commands, tmp_path):
+    commands.end = {"status": "stopped"}
+    create_task(owner, tmp_path)
+    commands.end = {"status": "finished"}
+    restarted = Owner(tmp_path / "runs")
+    restarted.post("task/rename", task="tea", name="chai")
+    assert restarted.get("tasks")[0]["job"]["status"] == "stopped" and len(commands.started) == 1
+    more = {"task": "chai", "file": str(tmp_path / "prompts.jsonl"), "models": "org/sft"}
+    assert "resume or discard" in restarted.post("task/add", **more)["error"]
+
+    restarted.post("task/resume", task="chai")
+    assert [(task["items"], task["job"]) for task in restarted.get("tasks")] == [(10, None)]
+
+
+def test_a_backup_alone_is_enough_for_the_next_round(labelled, tmp_path):
+    labelled.post("round", task="tea")
+    (tmp_path / "new/labels").mkdir(parents=True)
+    (tmp_path / "new" / FILE).write_bytes(labelled.client.get("/api/backup").content)
+    shutil.rmtree(tmp_path / "runs")
+    (tmp_path / "prompts.jsonl").unlink()
+
+    restored = Owner(tmp_path / "new")
+    assert restored.post("round", task="tea") == {"run": "tea-round-2"}
+    second, first = restored.get("wins", task="tea")["standings"]
+    assert (second["new"], second["remaining"], second["reused_prompts"]) == ("tea-round-2", 10, 0)
+    assert (first["new"], first["remaining"]) == ("tea-round-1", 9)
+
+
+def test_a_task_of_the_previous_release_gets_the_prompts_of_its_file_or_new_ones(commands, tmp_path):
+    labels = Labels(tmp_path / FILE)
+    write_jsonl(tmp_path / "kept.jsonl", [{"ask": "one"}, {"ask": "two"}])
+    for name in ("kept", "lost"):
+        labels.create(name)
+        labels.add(name, [("one", [{"text": "a"}, {"text": "b"}])])
+        labels.vote(name, *labels.list_ids(name), "me", 0, [0, 1])
+        labels.write_note(name, "generation", [str(tmp_path / f"{name}.jsonl"), ["data.columns={prompt: ask}"]])
+    owner = Owner(tmp_path)
+    assert (labels.read_prompts("kept"), labels.read_prompts("lost")) == (["one", "two"], [])
+
+    owner.post("round", task="lost", model="org/sft", file=str(tmp_path / "kept.jsonl"), roles={"ask": "prompt"})
+    assert owner.get("task", task="lost")["items"] == 2
 
 
 def test_prompts_without_a_model_are_refused_with_advice(owner, tmp_path):
     assert "name one or two models" in owner.post("tasks", name="tea", file=str(tmp_path / "prompts.jsonl"))["error"]
+    assert owner.get("tasks") == []
 
 
-def test_a_renamed_task_keeps_its_labels_its_runs_and_its_former_name_as_a_source(owner, tmp_path):
-    create_task(owner, tmp_path)
-    owner.prefer("tea", "sft 0")
+def test_a_renamed_task_keeps_its_labels_its_runs_and_its_former_name_as_a_source(labelled, tmp_path):
+    owner = labelled
     owner.post("round", task="tea")
     source = f"studio:{tmp_path}/runs/tea"
     before = load_records(source, Preference)[0], get_revision(source)
     for old, new in (("tea", "chai"), ("chai", "tea"), ("tea", "chai"), ("chai", "cha")):
-        assert owner.post("task/rename", task=old, name=new) == {}
+        assert owner.post("task/rename", task=old, name=new) is None
     assert (load_records(source, Preference)[0], get_revision(source)) == before
     assert [(task["name"], task["labels"]) for task in owner.get("tasks")] == [("cha", 10)]
-    assert [run["task"] for run in owner.get("runs")["runs"]] == ["cha"]
+    assert {run["task"] for run in owner.get("runs")["runs"]} == {"cha"}
     assert "the former name of cha" in owner.post("tasks", name="tea")["error"]
     owner.post("tasks", name="other")
     assert "cha is another task" in owner.post("task/rename", task="other", name="cha")["error"]
 
 
-def test_a_deleted_task_keeps_its_labels_and_can_be_restored(owner, tmp_path):
-    create_task(owner, tmp_path)
-    owner.prefer("tea", "sft 0")
+def test_a_deleted_task_keeps_its_labels_and_can_be_restored(labelled):
+    owner = labelled
     owner.post("task/delete", task="tea")
     assert owner.get("tasks") == [] and owner.get("tasks", deleted=1)[0]["labels"] == 10
     assert "restore it" in owner.post("tasks", name="tea")["error"]
@@ -132,65 +182,26 @@ def test_a_deleted_task_keeps_its_labels_and_can_be_restored(owner, tmp_path):
     assert "tea.jsonl" in download.headers["content-disposition"] and len(owner.get("tasks")) == 1
 
 
-def vote(tmp_path, choices):
-    labels = Labels(tmp_path / f"{len(choices)}.sqlite")
-    labels.begin("t")
-    labels.add(
-        "t", [(f"q{n}", [{"text": "a", "model": "old"}, {"text": "b", "model": "new"}]) for n in range(len(choices))]
-    )
-    for item, choice in enumerate(choices, 1):
-        labels.vote(item, "me", choice, [0, 1])
-    return labels
-
-
-def test_the_further_votes_that_are_announced_settle_the_comparison(tmp_path):
-    def measure(repeats):
-        return measure_win_rates(
-            vote(tmp_path, [1, 1, 1, 0, "tie"] * repeats + ["skip"]), "t", {"old": 0, "new": 1}.get
-        )[0]
-
-    first = measure(2)
-    assert (first["result"], first["rate"]["mean"], first["votes"]) == ("not settled", 0.7, 10)
-    assert measure(2 - -first["further_votes"] // 5)["result"] == "better" and measure(3)["result"] == "not settled"
-    assert (measure(1)["result"], measure_win_rates(vote(tmp_path, [0, 1] * 4), "t", len)[0]["further_votes"]) == (
-        "too few votes",
-        None,
-    )
-
-
-def test_a_finished_task_repeats_no_comparison(tmp_path, monkeypatch):
-    monkeypatch.setattr(labels_module, "REPEAT_PROBABILITY", 1.0)
-    assert vote(tmp_path, [0] * 15).next("t", "me", random.Random(0)) is None
-
-
-def test_sweeps_and_pipelines_are_listed_with_their_results(owner, tmp_path):
-    sweep, pipeline = tmp_path / "runs/sweep", tmp_path / "runs/chain"
-    verdict = {"result": "improved", "metric": "reward", "before": 0.25, "after": 0.75, "change": {"mean": 0.5}}
-    write_run(sweep / "trials/000", summary={"status": "finished"})
-    write_run(pipeline / "dpo", summary={"status": "finished", "verdict": verdict})
-    best = {"state": "finished", "run": "trials/000", "value": 1.5}
-    (sweep / "sweep.json").write_text(json.dumps({"metric": "loss", "planned": 1, "best": best, "trials": [best]}))
-    for path in (sweep / "plan.json", sweep / "base.yaml", pipeline / "pipeline.yaml"):
-        path.write_text("{}")
-    (pipeline / "summary.json").write_text('{"status": "finished"}')
-    entries = {entry["name"]: entry for entry in owner.get("runs")["runs"]}
-    assert (entries["sweep"]["status"], entries["sweep"]["result"]) == ("finished", "best: trials/000, loss 1.5")
-    assert "sweep/trials/000" in entries and entries["chain"]["verdict"]["result"] == "improved"
-
-
-@pytest.mark.parametrize("text", ["2*3*4 = 24", "(a+b)*c*(d)", "2**3**2", "__init__ and _x_", r"\(x\) in C:\*"])
-def test_the_marks_of_formulas_and_code_are_shown(text):
-    assert render_markdown(text) == f"<p>{text}</p>\n"
-
-
-def test_a_damaged_round_neither_wins_nor_becomes_the_model_to_beat(owner, tmp_path):
-    create_task(owner, tmp_path)
-    owner.prefer("tea", "sft 0")
+def test_a_damaged_round_neither_wins_nor_becomes_the_model_to_beat(labelled, tmp_path):
+    owner = labelled
     owner.post("round", task="tea")
     summary = {"status": "finished", "verdict": {"result": "damaged"}}
     (tmp_path / "runs/tea-round-1/summary.json").write_text(json.dumps(summary))
     owner.prefer("tea", "round-1")
     owner.post("round", task="tea")
     owner.prefer("tea", "round-2")
-    second, first = owner.get("wins", task="tea")
+    second, first = owner.get("wins", task="tea")["standings"]
     assert (first["result"], second["old"]) == ("damaged", "org/sft")
+
+
+def test_a_round_whose_responses_are_gone_reports_that_and_blocks_nothing(labelled, tmp_path):
+    labelled.post("round", task="tea")
+    (tmp_path / "runs/tea-round-1/new-responses.jsonl").unlink()
+    (task,) = labelled.get("tasks")
+    assert task["items"] == 10 and "new-responses.jsonl" in task["awaited"][0]["error"]
+
+
+def test_an_account_takes_over_the_labels_of_its_name_only_if_that_is_confirmed(labelled):
+    account = {"name": "me", "password": "a long one"}
+    assert "already labelled as me" in labelled.post("people", **account)["error"]
+    assert labelled.post("people", **account, is_returning=True) == ["me"]

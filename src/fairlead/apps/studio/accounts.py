@@ -11,6 +11,7 @@ import hashlib
 import hmac
 import json
 import secrets
+import threading
 from pathlib import Path
 
 from fairlead.errors import ConfigError
@@ -28,13 +29,26 @@ class Accounts:
     def __init__(self, file: Path, token: str) -> None:
         self._file = file
         self._token = token
+        self._lock = threading.Lock()
 
     def names(self) -> list[str]:
         return sorted(self._read())
 
-    def let_in(self, name: str, password: str) -> None:
-        """Create an account or change its password. Raises ConfigError if the name or the password is invalid."""
+    def add(self, name: str, password: str) -> None:
+        """Create an account. Raises ConfigError if the name is invalid or taken, or if the password is too short."""
         name = validate_name(name)
+        with self._lock:
+            if taken := next((other for other in self._read() if other.casefold() == name.casefold()), None):
+                raise ConfigError(f"there is already a labeller named {taken}", hint="use another name")
+            self._set_password(name, password)
+
+    def change_password(self, name: str, password: str) -> None:
+        with self._lock:
+            if name not in self._read():
+                raise ConfigError(f"there is no labeller named {name!r}", hint="reload the page")
+            self._set_password(name, password)
+
+    def _set_password(self, name: str, password: str) -> None:
         if len(password) < MIN_PASSWORD_LENGTH:
             raise ConfigError(
                 f"the password has only {len(password)} characters", hint=f"use {MIN_PASSWORD_LENGTH} or more"
@@ -42,9 +56,10 @@ class Accounts:
         salt = secrets.token_hex(16)
         self._write(self._read() | {name: {"salt": salt, "hash": _hash_password(password, salt)}})
 
-    def shut_out(self, name: str) -> None:
-        """Remove an account."""
-        self._write({other: account for other, account in self._read().items() if other != name})
+    def remove(self, name: str) -> None:
+        """Remove an account. Its labels are kept."""
+        with self._lock:
+            self._write({other: account for other, account in self._read().items() if other != name})
 
     def cookie(self, name: str, password: str) -> str | None:
         """Return a signed cookie if the password is correct, and None otherwise."""

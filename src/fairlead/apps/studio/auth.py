@@ -30,7 +30,7 @@ HEADERS = {
 }
 """With the policy `no-referrer`, browsers would submit the sign-in form with `Origin: null`, which is rejected."""
 LABELLER_ROUTES = {
-    "GET": ("/", "/api/me", "/api/tasks", "/api/quality", "/api/history"),
+    "GET": ("/", "/api/me", "/api/tasks", "/api/task", "/api/quality", "/api/history"),
     "POST": ("/api/next", "/api/vote", "/api/undo"),
 }
 """The routes that labellers may use."""
@@ -86,6 +86,10 @@ class AuthMiddleware:
             return _redirect_with_cookie(self._token)
         if path == "/enter" and request.method == "POST":
             return await self._sign_in(request)
+        if path == "/leave" and request.method == "POST":
+            response = RedirectResponse("/", 303)
+            response.delete_cookie(COOKIE, httponly=True, samesite="strict")
+            return response
         request.scope["person"] = None
         if path.startswith(PUBLIC_PREFIXES) or self._is_token(cookie):
             return None

@@ -26,7 +26,7 @@ class _Request:
     settings: Mapping[str, Any]
     events: queue.Queue[Event | None] = field(default_factory=lambda: queue.Queue(64))
     cancelled: threading.Event = field(default_factory=threading.Event)
-    """Set when the client has disconnected."""
+    """Set when nobody waits for the events any longer."""
 
     def emit(self, event: Event | None) -> None:
         while not self.cancelled.is_set():

@@ -1,15 +1,17 @@
-"""Reads the responses that a run generated during training, one step at a time."""
+"""Reads the responses that a run generated during training, and in the check at its end."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from fairlead.apps.studio.run_files import iter_rows, read_json
+from fairlead.apps.studio.run_files import find_trained_stage, iter_rows, read_json
 from fairlead.errors import ConfigError
 from fairlead.images.markers import hide_markers
 from fairlead.images.store import list_thumbnails
+from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
 from fairlead.results.report.samples import extract_prompts
@@ -19,6 +21,7 @@ FILES = {"previews": "samples.jsonl", "watched": "eval_prompts.jsonl"}
 ROLLOUTS = "rollouts"
 MAX_ROWS = 1024
 """The page groups, sorts and searches this many responses. An automatic round has at most 512."""
+MAX_EXAMPLES = 24
 
 
 def read_responses(run: Path, source: str | None = None, step: int | None = None) -> dict[str, Any]:
@@ -28,10 +31,7 @@ def read_responses(run: Path, source: str | None = None, step: int | None = None
     ``step`` is the number of a round. The default is the last step of the first source that the run has. A row includes
     the response to the same prompt at the first step as ``first``, if the source repeats its prompts.
     """
-    stage = read_json(run / "summary.json").get("model_stage")
-    if stage and (run / stage).is_dir():
-        run = run / stage  # The result of a pipeline leaves the rollouts in the stage that trained it.
-
+    run = find_trained_stage(run)  # The result of a pipeline leaves the rollouts in the stage that trained it.
     by_source = {name: _group_by_step(run / file) for name, file in FILES.items()}
     rounds = {int(path.parent.name): path for path in run.glob("rounds/*/scored.jsonl") if path.parent.name.isdecimal()}
     steps = {name: sorted(by_step) for name, by_step in {**by_source, ROLLOUTS: rounds}.items() if by_step}
@@ -64,6 +64,7 @@ def read_responses(run: Path, source: str | None = None, step: int | None = None
             }
             for row in by_step[step][:MAX_ROWS]
         ]
+        rows = list({repr(row): row for row in rows}.values())  # Earlier versions previewed a prompt once per pair.
 
     groups: dict[str, int] = {}
     for row in rows:
@@ -72,6 +73,58 @@ def read_responses(run: Path, source: str | None = None, step: int | None = None
             row["images"] = images
         row |= {"group": groups.setdefault(prompt, len(groups)), "prompt": hide_markers(prompt)}
     return {"steps": steps, "source": source, "step": step, "rows": rows, "omitted": num_omitted}
+
+
+def list_examples(run: Path) -> list[Row]:
+    """Return responses before and after training to different prompts. Those that have changed come first."""
+    before, after = _read_greedy_responses(run)
+    rows = [{"prompt": prompt, "responses": [before[prompt], after[prompt]]} for prompt in after if prompt in before]
+    return _put_differences_first(rows)
+
+
+def list_shared_responses(runs: Sequence[Path]) -> list[Row]:
+    """Return the responses of several runs to the prompts that they all have. Those that differ come first."""
+    by_run = [_read_greedy_responses(run)[1] for run in runs]
+    shared = [prompt for prompt in by_run[0] if all(prompt in responses for responses in by_run)]
+    return _put_differences_first([{"prompt": each, "responses": [run[each] for run in by_run]} for each in shared])
+
+
+def _put_differences_first(rows: Sequence[Row]) -> list[Row]:
+    ordered = sorted(rows, key=lambda row: len({each["response"] for each in row["responses"]}) == 1)[:MAX_EXAMPLES]
+    return [
+        {
+            **row,
+            "prompt": escape_control_characters(hide_markers(row["prompt"])),
+            "images": list_thumbnails(row["prompt"]),
+        }
+        for row in ordered
+    ]
+
+
+def _read_greedy_responses(run: Path) -> tuple[dict[str, Row], dict[str, Row]]:
+    """Return the responses of the starting model and of the saved one, by prompt.
+
+    A run whose responses were not checked has only its first and its latest preview.
+    """
+    record = read_json(run / damage.FILE_NAME)
+
+    def read_side(side: str) -> dict[str, Row]:
+        sets = as_mapping(record.get(side))
+        rows = [as_mapping(row) for name in (damage.GREEDY, damage.EVERYDAY) for row in as_list(sets.get(name))]
+        return {as_text(row.get("prompt")): _describe({**row, "response": row.get("text")}) for row in rows}
+
+    if after := read_side("model"):
+        return read_side("start"), after
+
+    by_step = _group_by_step(run / FILES["previews"])
+
+    def read_step(step: int) -> dict[str, Row]:
+        prompts = extract_prompts(by_step.get(step, []))
+        return {prompts[as_text(row.get("prompt"))]: _describe(row) for row in by_step.get(step, [])}
+
+    last_step = max(by_step, default=0)
+    is_own_start = find_trained_stage(run) == run  # A pipeline's previews begin with its last stage.
+    return read_step(0) if last_step and is_own_start else {}, read_step(last_step)
 
 
 def _group_by_step(path: Path) -> dict[int, list[Row]]:

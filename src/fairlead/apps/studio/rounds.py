@@ -1,125 +1,164 @@
 """The feedback loop of a labelling task: train on all its labels, then compare the new model with the previous one.
 
-Every round starts again from the first model. Keeping all pairs and restarting does better than continuing the policy
-on the newest pairs (Wolf et al. 2025, "Reward Model Overoptimisation in Iterated RLHF").
+A round is an ordinary pipeline, so it is stopped and resumed like any run, also in a terminal. Every round starts again
+from the first model. Keeping all pairs and restarting does better than continuing the policy on the newest pairs (Wolf
+et al. 2025, "Reward Model Overoptimisation in Iterated RLHF").
 """
 
 from __future__ import annotations
 
-import math
-from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+import itertools
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from fairlead.apps.studio import sampling
-from fairlead.apps.studio.labels import Labels
-from fairlead.apps.studio.workspace import Workspace
+import yaml
+
+from fairlead.apps.pipeline import plan as validate_pipeline
+from fairlead.apps.pipeline.markers import read_marker
+from fairlead.apps.pipeline.spec import escape_references
+from fairlead.apps.studio.data_files import DataChoice, load_prompts
+from fairlead.apps.studio.jobs import find_process
+from fairlead.apps.studio.task_jobs import add_responses
+from fairlead.apps.studio.wins import measure_wins
+from fairlead.apps.studio.workspace import RUN_JOB, Workspace
 from fairlead.config.files import parse_override
 from fairlead.data.heldout import prompt_key
-from fairlead.data.records import load_records
-from fairlead.data.sources import write_jsonl
-from fairlead.data.sources.labels import OTHER_CHOICES, SKIP
-from fairlead.errors import ConfigError
+from fairlead.data.sources import get_revision, pin_revision, read_source, write_jsonl
+from fairlead.data.sources.labels import PREFIX
+from fairlead.errors import ConfigError, FairleadError
 from fairlead.results.diagnostics.outcome import read_verdict
-from fairlead.results.diagnostics.statistics import MIN_PROMPTS, Estimate
-from fairlead.results.diagnostics.win_rates import Outcome, estimate_win_rate
+from fairlead.results.tracking import RunDirectory
 from fairlead.types import Prompt
 
 DEFAULT_GENERATION = ("data.limit=100", "max_new_tokens=256", "temperature=0.7")
 """The sampling settings of a task whose responses were all uploaded."""
-MAX_FURTHER_VOTES = 1000
-"""Two models that would need more votes than this to be told apart count as about equal."""
+SAMPLING_STAGES = ("old-responses", "new-responses")
+_READING_OPTIONS = ("format", "columns", "ignore_columns", "labels")
 
 
-def start_round(workspace: Workspace, task: str, start: str, settings: str = "") -> str:
+def start_round(workspace: Workspace, task: str, start: str, settings: Sequence[str] = ()) -> str:
     """Start DPO on all labels, followed by new comparisons for the task. Return the name of the new run.
 
-    ``start`` is the model to train, and ``settings`` are those of the training.
+    ``start`` is the model to train, and ``settings`` are those of the training. If this raises, nothing has changed.
     """
     labels = workspace.labels
-    if not start:
-        raise ConfigError("the round has no model to start from", hint="name the model that wrote the responses")
-    rounds = [name for name in labels.read_note(task, "rounds", []) if (workspace.folder / name / "model").is_dir()]
-    request = {"stage": "dpo", "task": task, "model": start, "settings": settings}
-    name, arguments = workspace.build_train_command(request, f"{task}-round-{len(rounds) + 1}")
-    prompts, generation = _choose_prompts(labels, task)
-    write_jsonl(file := workspace.samples_folder / f"{name}-prompts.jsonl", [{"prompt": each} for each in prompts])
-    usable = [each for each in rounds if read_verdict(workspace.folder / each).is_usable]
-    previous = usable[-1] if usable else start
-    models = {previous: workspace.resolve_model(previous), name: str(workspace.folder / name)}
-    training = [(arguments, str(workspace.folder / name / "model"))]
-    sampling.sample(
-        workspace.commands, labels, task, models, str(file), generation, folder=workspace.samples_folder, first=training
-    )
-    labels.write_note(task, "start", start)
-    labels.write_note(task, "rounds", [*rounds, name])
+    source = f"{PREFIX}{workspace.folder}/{task}"
+    read_source(source)  # This raises an error if there are no labels.
+    training = {"train": "dpo", "model.path": workspace.resolve_policy(start)}
+    training["data.path"] = pin_revision(source, get_revision(source) or "")  # Later labels must not restart it.
+
+    with workspace.jobs.lock:
+        for name in labels.read_note(task, "awaited", {}):
+            if workspace.jobs.is_running(RUN_JOB, name) or find_process(workspace.folder / name):
+                raise ConfigError(f"the round {name} is still running", hint="wait for it to finish, or stop it")
+
+        # After a restore, the runs of earlier rounds may be missing. Their names still stand for their responses.
+        rounds: list[str] = labels.read_note(task, "rounds", [])
+        numbered = (f"{task}-round-{number}" for number in itertools.count(len(rounds) + 1))
+        name = next(each for each in numbered if each not in rounds and workspace.pick_name(each) == each)
+        finished = [each for each in rounds if RunDirectory(workspace.folder / each).model.is_dir()]
+        previous = next((each for each in reversed(finished) if read_verdict(workspace.folder / each).is_usable), start)
+
+        prompts, generation = _choose_prompts(workspace, task)
+        write_jsonl(file := workspace.samples_folder / f"{name}-prompts.jsonl", [{"prompt": each} for each in prompts])
+        sampling = {"prompts": str(file), "seed": int(time.time()), **generation}
+        stages = {
+            "dpo": training | dict(map(parse_override, settings)),
+            SAMPLING_STAGES[0]: {"generate": workspace.resolve_model(previous), **sampling},
+            SAMPLING_STAGES[1]: {"generate": "${dpo}", **sampling},
+            "result": {"result": ["dpo"]},
+        }
+        pipeline = {"name": name, "directory": str(workspace.folder), "stages": escape_references(stages, ["dpo"])}
+        validate_pipeline(pipeline)
+
+        with labels.transaction():
+            labels.write_note(task, "start", start)
+            labels.write_note(task, "rounds", [*rounds, name])
+            labels.write_note(task, "awaited", labels.read_note(task, "awaited", {}) | {name: previous})
+        folder = workspace.folder / name
+        RunDirectory(folder).write_text("pipeline.yaml", yaml.safe_dump(pipeline, sort_keys=False, allow_unicode=True))
+        workspace.jobs.start(RUN_JOB, name, [["resume", str(folder)]])
     return name
 
 
-def _choose_prompts(labels: Labels, task: str) -> tuple[list[Any], list[str]]:
-    """Return the prompts of a round, and its sampling settings. Prompts that the task has not used yet come first."""
-    used = {_get_key(prompt): prompt for _, prompt, _ in labels.items(task)}
-    used |= {_get_key(prompt): prompt for prompt, _ in labels.read_note(task, "identical", [])}
-    file, settings = labels.read_note(task, "generation", (None, DEFAULT_GENERATION))
-    values = dict(parse_override(each) for each in settings if "=" in each)
-    prompts = list(used.values())
-    if file is not None:
-        records = load_records(
-            file, Prompt, format=values.get("data.format", "auto"), columns=values.get("data.columns")
-        )[0]
-        prompts = [each.prompt for each in records if prompt_key(each) not in used] or prompts
-    others = [each for each in settings if each.partition("=")[0] not in ("data.limit", "data.format", "data.columns")]
-    return prompts[: values.get("data.limit")], others
+def collect_rounds(workspace: Workspace, task: str) -> dict[str, str]:
+    """Add the comparisons of each round whose responses are complete, whichever process has finished it.
 
-
-def _get_key(prompt: Any) -> str:
-    return prompt_key(Prompt(prompt))
-
-
-def measure_win_rates(labels: Labels, task: str, get_age: Callable[[str], float]) -> list[dict[str, Any]]:
-    """Return the win rate of the newer model for each pair of models in a task, the most recent pair first.
-
-    A tie, "both are bad" and identical responses count as half a win. ``get_age`` returns when a model was trained.
+    Return the error of each round whose responses cannot be read. It must not keep anyone from labelling.
     """
-    first_pairs: dict[str, frozenset[str]] = {}
-    for _, prompt, answers in labels.items(task):
-        first_pairs.setdefault(_get_key(prompt), frozenset(str(answer.get("model")) for answer in answers))
-    numbers: dict[str, int] = {}
-    by_pair = defaultdict[tuple[str, str], list[tuple[str, float, bool]]](list)
-
-    def add(prompt: Any, models: Sequence[str], winner: str | None, *, is_vote: bool) -> None:
-        if len(models) == 2 and all(models) and models[0] != models[1]:
-            known = next((pair for pair in by_pair if {*pair} == {*models}), None)
-            old, new = known or sorted(models, key=get_age)
-            by_pair[old, new].append((_get_key(prompt), 0.5 if winner is None else float(winner == new), is_vote))
-
-    for vote in {(vote["item"], vote["person"]): vote for vote in labels.votes(task)}.values():
-        models = [answer.get("model") for answer in vote["answers"]]
-        if vote["choice"] != SKIP:
-            winner = None if vote["choice"] in OTHER_CHOICES else models[int(vote["choice"])]
-            add(vote["prompt"], models, winner, is_vote=True)
-    for prompt, models in labels.read_note(task, "identical", []):
-        add(prompt, models, None, is_vote=False)
-    results: list[dict[str, Any]] = []
-    for (old, new), rows in sorted(by_pair.items(), key=lambda item: get_age(item[0][1]), reverse=True):
-        rate = estimate_win_rate([Outcome(numbers.setdefault(key, len(numbers)), win, 0) for key, win, _ in rows])
-        reused = {key for key, *_ in rows if first_pairs.get(key, {old, new}) != {old, new}}
-        counts = {"votes": sum(is_vote for *_, is_vote in rows), "reused_prompts": len(reused)}
-        counts["identical"] = len(rows) - counts["votes"]
-        results.append({"new": new, "old": old, "rate": rate.as_dict(), **counts, **_conclude(rate)})
-    return results
+    labels = workspace.labels
+    errors: dict[str, str] = {}
+    for name in labels.read_note(task, "awaited", {}):
+        folder = workspace.folder / name
+        if not all(read_marker(folder / stage).get("output") for stage in SAMPLING_STAGES):
+            continue
+        try:
+            with labels.transaction():
+                awaited = labels.read_note(task, "awaited", {})
+                if name in awaited:  # Otherwise, another request was faster.
+                    files = [str(folder / f"{stage}.jsonl") for stage in SAMPLING_STAGES]
+                    add_responses(workspace, task, files, [awaited.pop(name), name])
+                    labels.write_note(task, "awaited", awaited)
+        except FairleadError as error:
+            errors[name] = str(error)
+    return errors
 
 
-def _conclude(rate: Estimate) -> Mapping[str, Any]:
-    """Return the `result`, and the `further_votes` on other prompts that would settle it if the rate stays as it is."""
-    count = rate.n or 0
-    lead = abs(rate.mean - 0.5)
-    if count >= MIN_PROMPTS and (rate.is_above(0.5) or rate.is_below(0.5)):
-        return {"result": "better" if rate.mean > 0.5 else "worse", "further_votes": 0}
-    if count < MIN_PROMPTS or rate.low is None or rate.high is None:
-        return {"result": "too few votes", "further_votes": MIN_PROMPTS - count}
-    margin = rate.mean - rate.low if rate.mean > 0.5 else rate.high - rate.mean
-    further = max(1, math.ceil(count * (margin / lead) ** 2) - count) if lead else math.inf
-    if further > MAX_FURTHER_VOTES:
-        return {"result": "no difference so far", "further_votes": None}
-    return {"result": "not settled", "further_votes": further}
+def keep_earlier_prompts(workspace: Workspace) -> None:
+    """Copy prompts into the database for tasks of version 0.5, which only noted the path of their file."""
+    labels = workspace.labels
+    for task in labels.read_guidelines():
+        file, settings = labels.read_note(task, "generation", (None, ()))
+        with suppress(FairleadError):  # If the file is gone, the form of the next round takes another.
+            if file is not None and Path(file).exists():
+                labels.add_prompts(task, load_prompts(DataChoice(file), **get_reading_options(settings))[0])
+                labels.write_note(task, "generation", [None, settings])
+
+
+def get_reading_options(settings: Sequence[str]) -> dict[str, Any]:
+    """Return the settings that say how a file of prompts is read, as arguments of `load_records`."""
+    values = _parse_settings(settings)
+    return {name: values[f"data.{name}"] for name in _READING_OPTIONS if f"data.{name}" in values}
+
+
+def _parse_settings(settings: Sequence[str]) -> dict[str, Any]:
+    return dict(parse_override(each) for each in settings if "=" in each)
+
+
+def split_prompts(workspace: Workspace, task: str) -> tuple[list[Any], list[Any]]:
+    """Return the prompts that a task has not used yet, and those that it has."""
+    labels = workspace.labels
+    rows = [*labels.read_comparisons(task).values(), *labels.read_note(task, "identical", [])]
+    used = {prompt_key(Prompt(prompt)): prompt for prompt, _ in rows}
+    return [each for each in labels.read_prompts(task) if prompt_key(Prompt(each)) not in used], list(used.values())
+
+
+def _choose_prompts(workspace: Workspace, task: str) -> tuple[list[Any], Mapping[str, Any]]:
+    """Return the prompts of a round, and its sampling settings. Prompts are used again only if no other is left."""
+    settings = _parse_settings(workspace.labels.read_note(task, "generation", (None, DEFAULT_GENERATION))[1])
+    for name in _READING_OPTIONS:
+        settings.pop(f"data.{name}", None)
+    unused, used = split_prompts(workspace, task)
+    limit = settings.pop("data.limit", None)
+    return (unused or used)[:limit], settings
+
+
+def list_standings(workspace: Workspace, task: str) -> list[dict[str, Any]]:
+    """Return the result of `measure_wins`. A model whose own verdict is bad has that as its result."""
+    labels = workspace.labels
+    rounds = labels.read_note(task, "rounds", [])
+
+    def get_age(model: str) -> tuple[float, int]:
+        recipe = Path(workspace.resolve_model(model), "recipe.yaml")
+        return recipe.stat().st_mtime if recipe.is_file() else 0.0, rounds.index(model) if model in rounds else -1
+
+    identical = labels.read_note(task, "identical", [])
+    standings = measure_wins(labels.read_labels(task), labels.read_comparisons(task), identical, get_age)
+    for standing in standings:
+        standing["round"] = standing["new"] if standing["new"] in rounds else None
+        if not (verdict := read_verdict(workspace.resolve_model(standing["new"]))).is_usable:
+            standing |= {"result": verdict.title, "cause": verdict.cause}
+    return standings

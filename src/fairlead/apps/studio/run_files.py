@@ -11,7 +11,7 @@ from typing import Any
 
 from fairlead.config.files import parse_yaml
 from fairlead.errors import ConfigError
-from fairlead.results.diagnostics.runs import Row
+from fairlead.results.diagnostics.runs import Row, as_mapping
 from fairlead.results.tracking.upgrade import rename_settings
 
 
@@ -35,6 +35,21 @@ def read_recipe(run: Path) -> Row:
 def _parse_recipe(text: str) -> Row:
     recipe: Any = parse_yaml(text, place="recipe.yaml")
     return rename_settings(recipe) if isinstance(recipe, dict) else {}
+
+
+def find_project(run: Path) -> Path | None:
+    """Return the folder from which a run was started, if its settings have paths that are relative to that."""
+    location = as_mapping(read_recipe(run).get("run"))
+    relative = Path(str(location.get("directory", "runs")), str(location.get("name") or run.name))
+    absolute = run.resolve()
+    project = Path(*absolute.parts[: -len(relative.parts)])
+    return project if not relative.is_absolute() and project / relative == absolute else None
+
+
+def find_trained_stage(run: Path) -> Path:
+    """Return the stage whose model a pipeline has handed over, or the run itself."""
+    stage = read_json(run / "summary.json").get("model_stage")
+    return run / stage if stage and (run / stage).is_dir() else run
 
 
 def read_tail(path: Path, num_bytes: int) -> list[bytes]:

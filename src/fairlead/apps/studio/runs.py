@@ -9,8 +9,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from fairlead.apps.pipeline.decisions import describe_decision, read_decision
 from fairlead.apps.pipeline.markers import MARKER, read_omitted
-from fairlead.apps.studio.processes import find_process
+from fairlead.apps.studio.jobs import find_process
 from fairlead.apps.studio.run_files import parse_rows, read_json, read_recipe, read_tail
 from fairlead.data.sources.labels import TaskLocation, is_labels
 from fairlead.errors import DataError, FairleadError
@@ -67,9 +68,7 @@ def list_runs(folder: Path) -> list[dict[str, Any]]:
     def list_children(parent: Path) -> list[Row]:
         return [entry for entry in entries if entry["name"].startswith(f"{parent.name}/")]
 
-    entries += [
-        _summarise_pipeline(pipeline) | _find_result(pipeline, list_children(pipeline)) for pipeline in pipelines
-    ]
+    entries += [summarise_pipeline(pipeline) for pipeline in pipelines]
     entries += [_summarise_sweep(sweep, list_children(sweep)) for sweep in sweeps]
     last_change: dict[str, float] = {}
     for entry in entries:
@@ -98,54 +97,70 @@ def build_entry(name: str, algorithm: str, status: str, changed: float, **fields
     return {"name": name, "algorithm": algorithm, "status": status, "changed": changed, **defaults, **fields}
 
 
-def _summarise_pipeline(folder: Path) -> Row:
+def summarise_pipeline(folder: Path) -> Row:
+    """Return the entry of a pipeline, with its `stages`. `opens` names the run whose charts its page shows first."""
     file = folder / "pipeline.yaml"
     summary = read_json(folder / "summary.json")
-    stages = _list_stages(folder)
-    markers = [read_json(folder / stage / MARKER) for stage in stages]
-    started = [_parse_time(read_json(folder / stage / "manifest.json").get("created")) for stage in stages]
-    unfinished = [stage for stage, marker in zip(stages, markers, strict=True) if marker and not marker["output"]]
-    return build_entry(
+    status = _name_status(summary.get("status") or "stopped")
+    if find_process(folder):
+        status = "running"
+    elif "model_stage" in summary and "stages" not in summary:  # It was killed before its last stages.
+        status = "stopped"
+
+    stages = _list_stages(folder, status)
+    planned = [stage for stage in stages if stage["status"] != "omitted"]
+    runs = [stage["run"] for stage in planned if stage["run"]]
+    entry = build_entry(
         folder.name,
         "pipeline",
-        "running" if find_process(folder) else summary.get("status") or "stopped",
+        status,
         max([file.stat().st_mtime, *(path.stat().st_mtime for path in folder.glob("summary.json"))]),
-        created=min(filter(None, started), default=file.stat().st_mtime),
-        step=sum(bool(marker.get("output")) for marker in markers),
-        steps=len(stages),
-        stage=unfinished[0] if unfinished else None,
+        created=min((run["created"] for run in runs), default=file.stat().st_mtime),
+        step=sum(stage["status"] == "finished" for stage in planned),
+        steps=len(planned),
+        stage=next((stage["name"] for stage in planned if stage["status"] != "finished"), None),
+        stages=stages,
+        seconds=finite(summary.get("seconds")),
+        base_model=runs[0]["base_model"] if runs else None,
+        task=runs[0]["task"] if runs else None,
+        opens=runs[-1]["name"] if runs else None,
     )
+    if status != "finished":  # The verdict on one stage is none on the run.
+        has_model = status != "running" and RunDirectory(folder).model.is_dir()
+        return entry | {"model": summarise_run(folder, folder.parent)["model"] if has_model else None}
 
-
-def _list_stages(folder: Path) -> list[str]:
-    """Return a pipeline's stages in order, without the omitted ones."""
-    omitted = read_omitted(folder)
-    names = _read_stage_names(folder, (folder / "pipeline.yaml").stat().st_mtime_ns)
-    return [name for name in names if name not in omitted]
-
-
-def list_pipeline_runs(folder: Path) -> list[str]:
-    """Return the names of a pipeline's runs in order. The pipeline itself comes last if it has a result."""
-    if not (folder / "pipeline.yaml").is_file():
-        return []
-    paths = [*(folder / stage for stage in _list_stages(folder)), folder]
-    return [path.relative_to(folder.parent).as_posix() for path in paths if (path / "recipe.yaml").is_file()]
-
-
-def _find_result(folder: Path, stages: Sequence[Row]) -> Row:
-    """Return the fields of the run that stands for a pipeline. ``opens`` names the run whose page it links to."""
     if (folder / "recipe.yaml").is_file():
         own = summarise_run(folder, folder.parent)
-        return {key: own[key] for key in ("verdict", "result", "model", "base_model")} | {"opens": folder.name}
-
-    order = {name: position for position, name in enumerate(list_pipeline_runs(folder))}
-    ordered = sorted(stages, key=lambda stage: (order.get(stage["name"], -1), stage["changed"]))
-    fields = {"opens": ordered[-1]["name"], "base_model": ordered[0]["base_model"]} if ordered else {}
-    is_finished = read_json(folder / "summary.json").get("status") == "finished"
-    if is_finished and (judged := [stage for stage in ordered if stage["verdict"]]):
+        keys = ("verdict", "result", "model", "base_model", "offers_votes")
+        return (
+            entry | {key: own[key] for key in keys} | {"opens": folder.name, "model_stage": summary.get("model_stage")}
+        )
+    if judged := [run for run in runs if run["verdict"]]:
         last = judged[-1]
-        fields |= {"verdict": last["verdict"], "result": f"{last['name'].partition('/')[2]}: {last['result']}"}
-    return fields
+        entry |= {"verdict": last["verdict"], "result": f"{last['name'].partition('/')[2]}: {last['result']}"}
+        entry["opens"] = last["name"]
+    return entry
+
+
+def _list_stages(folder: Path, status: str) -> list[Row]:
+    """Return a pipeline's stages in order. The first unfinished one has the ``status`` of the whole."""
+    omitted = read_omitted(folder)
+    names = _read_stage_names(folder, (folder / "pipeline.yaml").stat().st_mtime_ns)
+    stages: list[Row] = []
+    for name in names or sorted(path.parent.name for path in folder.glob("*/recipe.yaml")):
+        path = folder / name
+        run = summarise_run(path, folder.parent) if name not in omitted and (path / "recipe.yaml").is_file() else None
+        if name in omitted:
+            state = "omitted"
+        elif status == "finished" or read_json(path / MARKER).get("output"):
+            state = "finished"
+        elif run and run["status"] == "running":
+            state = "running"
+        else:
+            state = status if all(stage["status"] in ("finished", "omitted") for stage in stages) else "waiting"
+        note = omitted.get(name) or ((decision := read_decision(path)) and describe_decision(decision))
+        stages.append({"name": name, "status": state, "note": note, "run": run})
+    return stages
 
 
 def _summarise_sweep(folder: Path, trials: Sequence[Row]) -> Row:
@@ -208,11 +223,13 @@ def summarise_run(run: Path, folder: Path) -> Row:
     if find_process(run):
         status = "running"
     elif summary.get("status"):
-        status = summary["status"]
+        status = _name_status(summary["status"])
     else:
-        status = "stopped" if latest else "not started"
+        status = "stopped"
     numbers = {name: value for name in KEY_METRICS if (value := finite(latest.get(name))) is not None}
     verdict = describe_verdict(as_mapping(summary.get("verdict"))) if status == "finished" else None
+    if verdict:
+        verdict["votes"] = as_text(as_mapping(summary["verdict"].get("votes")).get("text"))
     latest_result = next((f"{_KEY_METRICS[name]} {number(value)}" for name, value in numbers.items()), None)
     files = [run / name for name in ("metrics.jsonl", "summary.json", "recipe.yaml")]
     changed = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
@@ -238,6 +255,11 @@ def summarise_run(run: Path, folder: Path) -> Row:
         offers_votes=status == "finished" and offers_votes(recipe, manifest, summary),
         result=(verdict and verdict["short"]) or latest_result,
     )
+
+
+def _name_status(stored: str) -> str:
+    """A run is stopped whether it was interrupted or killed."""
+    return "stopped" if stored == "interrupted" else stored
 
 
 def _parse_time(value: object) -> float | None:

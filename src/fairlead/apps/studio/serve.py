@@ -15,6 +15,8 @@ from fairlead.errors import ConfigError, RunError
 from fairlead.utils import messages
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
+ALL_INTERFACES = ("0.0.0.0", "::")
+"""These are no addresses that a browser can open."""
 _REQUIRED_MODULES = ("starlette", "uvicorn", "plotly", "markdown_it", "pygments")
 
 
@@ -48,13 +50,13 @@ def studio(
     listener = _bind(host, port)
     token = _load_token(folder / ".studio" / "token")
     allowed_hosts = LOOPBACK if host in LOOPBACK else ()
-    url = f"http://{'localhost' if host in LOOPBACK else host}:{port}/?token={token}"
+    url = f"http://{'localhost' if host in (*LOOPBACK, *ALL_INTERFACES) else _bracket(host)}:{port}/?token={token}"
     print(f"studio for {folder}: {url}", file=sys.stderr)  # The URL contains the token, so it is not logged.
     if not allowed_hosts:
         messages.warn(
             "warning: anyone who has this URL can read files and start training as you. Create accounts for labellers "
             "on the Label page, and give them only http://%s:%s/",
-            host,
+            socket.gethostname() if host in ALL_INTERFACES else _bracket(host),
             port,
         )
     if opens_browser:
@@ -63,6 +65,10 @@ def studio(
         create_app(folder, token, allowed_hosts, device=device), log_level="warning", timeout_graceful_shutdown=2
     )
     uvicorn.Server(config).run(sockets=[listener])
+
+
+def _bracket(host: str) -> str:
+    return f"[{host}]" if ":" in host else host
 
 
 def _bind(host: str, port: int) -> socket.socket:

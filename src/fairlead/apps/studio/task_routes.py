@@ -1,248 +1,204 @@
-"""The studio's routes for labelling tasks: their comparisons, their labels and their rounds of training."""
+"""The owner's routes for labelling tasks: creating them, exporting their labels, and their rounds of training."""
 
 from __future__ import annotations
 
 import json
-import random
+import os
 from collections.abc import Mapping
-from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from fairlead.apps.studio import outcome, rounds, sampling
-from fairlead.apps.studio.accounts import validate_name
-from fairlead.apps.studio.markup import render_markdown
+from fairlead.apps.studio import rounds, task_jobs
+from fairlead.apps.studio.data_files import DataChoice, describe_import, load_comparisons, load_prompts, preview_file
+from fairlead.apps.studio.labels import Labels
+from fairlead.apps.studio.routing import Fields, get, post
 from fairlead.apps.studio.uploads import save_upload
-from fairlead.apps.studio.workspace import Workspace
-from fairlead.data.comparisons import build_answer, read_items
-from fairlead.data.filters import detect_record_type
+from fairlead.apps.studio.workspace import Workspace, split_settings
+from fairlead.data.sources import write_jsonl
 from fairlead.data.sources.labels import FILE, iter_pairs, iter_written_responses
 from fairlead.errors import ConfigError, DataError
-from fairlead.images.markers import hide_markers
-from fairlead.images.store import SENT_SIZE, list_thumbnails
-from fairlead.results.diagnostics.outcome import read_verdict
-from fairlead.types import Prompt
-from fairlead.utils import system
+from fairlead.run.inputs.command import format_value
+
+_TRIAL_TASK = "(new task)"
+"""A file for a task that does not exist yet is tried under this name, which no task can have."""
 
 
 class TaskRoutes:
     def __init__(self, workspace: Workspace) -> None:
         self._workspace = workspace
-        self.labels = workspace.labels
-        self._commands = workspace.commands
-        self._rng = random.Random()
-        sampling.resume_jobs(self._commands, self.labels)
+        self._labels = workspace.labels
+        rounds.keep_earlier_prompts(workspace)
 
     def list_routes(self) -> list[Route]:
         return [
-            Route("/api/tasks", self.list_tasks),
-            Route("/api/tasks", self.create_task, methods=["POST"]),
             Route("/api/upload", self.upload, methods=["POST"]),
-            Route("/api/order", self.order, methods=["POST"]),
-            Route("/api/next", self.next, methods=["POST"]),
-            Route("/api/vote", self.vote, methods=["POST"]),
-            Route("/api/undo", self.undo, methods=["POST"]),
-            Route("/api/history", self.history),
-            Route("/api/quality", self.quality),
-            Route("/api/export", self.export, methods=["POST"]),
-            Route("/api/backup", self.backup),
-            Route("/api/download", self.download),
-            Route("/api/task/rename", self.rename, methods=["POST"]),
-            Route("/api/task/delete", self.delete, methods=["POST"]),
-            Route("/api/task/restore", self.restore, methods=["POST"]),
-            Route("/api/round", self.start_round, methods=["POST"]),
-            Route("/api/wins", self.list_wins),
+            post("/api/file", lambda body: preview_file(body["file"].strip())),
+            post("/api/tasks", self.create),
+            post("/api/task/check", self.check),
+            post("/api/task/add", self.add),
+            post("/api/task/rename", lambda body: self._labels.rename(body["task"], body["name"].strip())),
+            post("/api/task/delete", self.delete),
+            post("/api/task/restore", lambda body: self._labels.write_note(body["task"], "is_deleted", False)),
+            post("/api/task/stop", lambda body: task_jobs.stop(self._workspace, self._find(body))),
+            post("/api/task/resume", lambda body: task_jobs.resume(self._workspace, self._find(body))),
+            post("/api/task/discard", lambda body: task_jobs.discard(self._workspace, self._find(body))),
+            post("/api/order", self.order),
+            post("/api/export", self.export),
+            get("/api/download", self.download),
+            get("/api/backup", self.backup),
+            post("/api/round", self.start_round),
+            get("/api/wins", self.list_wins),
         ]
 
-    async def list_tasks(self, request: Request) -> JSONResponse:
-        person = request.scope["person"] or request.query_params.get("person", "")
-        running, failed = self._commands.states()
-        tasks = await run_in_threadpool(self.labels.tasks, person)
-        wants_deleted = "deleted" in request.query_params and not request.scope["person"]
-        tasks = [task for task in tasks if self.labels.read_note(task["name"], "is_deleted", False) == wants_deleted]
-        for task in tasks:
-            task["identical"] = len(self.labels.read_note(task["name"], "identical", []))
-            task["start"] = None if request.scope["person"] else self.labels.read_note(task["name"], "start", None)
-            job = sampling.get_job_name(task["name"])
-            task |= {"is_busy": job in running, "problem": failed.get(job)}
-        return JSONResponse(tasks)
+    def _find(self, fields: Fields) -> str:
+        return self._labels.find_task(fields["task"])
 
-    async def create_task(self, request: Request) -> JSONResponse:
-        """Create a task or extend one, with comparisons from a file or with new responses to a file's prompts."""
-        body = await request.json()
+    async def upload(self, request: Request) -> JSONResponse:
+        """Store the request's body as a data file, and return its path."""
+        path = await save_upload(self._workspace.uploads_folder, request.query_params["name"], request.stream())
+        return JSONResponse({"file": str(path)})
+
+    # --- adding comparisons ---
+
+    def create(self, body: Fields) -> dict[str, Any]:
+        """Create a task, with comparisons from a file or with new responses to a file's prompts."""
         name = body["name"].strip()
-        source = (body.get("file") or "").strip()
-        models = _split_names(body.get("models"))
-        if models and not source:
+        self._labels.check_new_name(name)
+        return self._import(name, body, guidelines=body.get("guidelines") or "")
+
+    def add(self, body: Fields) -> dict[str, Any]:
+        return self._import(self._find(body), body)
+
+    def check(self, body: Fields) -> dict[str, Any]:
+        """Say what would become of a file's rows and columns, without changing anything."""
+        data = DataChoice.parse(body)
+        if body.get("has_models"):
+            prompts, counts = load_prompts(data)
+            return {"account": describe_import(counts, len(prompts), "prompts")}
+
+        comparisons, counts = load_comparisons(data)
+        with self._labels.transaction(is_trial=True):
+            num_new, left_out = self._labels.add(self._find(body) if body.get("task") else _TRIAL_TASK, comparisons)
+        counts.dropped += left_out
+        return {"account": describe_import(counts, num_new, "comparisons")}
+
+    def _import(self, task: str, body: Fields, *, guidelines: str | None = None) -> dict[str, Any]:
+        """With ``guidelines``, the task is created first. An error leaves the database as it was."""
+        data = DataChoice.parse(body)
+        if models := split_names(body.get("models")):
+            return self._generate(task, data, models, split_settings(body.get("settings")), guidelines)
+
+        comparisons, counts = load_comparisons(data) if data.path else ((), None)
+        account: list[str] = []
+        with self._labels.transaction():
+            if guidelines is not None:
+                self._labels.create(task, guidelines)
+            num_new, left_out = self._labels.add(task, comparisons)
+            if counts is not None:
+                counts.dropped += left_out
+                account = describe_import(counts, num_new, "comparisons")
+                if not num_new:
+                    raise DataError(f"{data.path} has no new comparison. {' '.join(account)}", "choose another file")
+        return {"new": num_new, "account": account, "is_busy": False}
+
+    def _generate(
+        self, task: str, data: DataChoice, models: list[str], settings: list[str], guidelines: str | None
+    ) -> dict[str, Any]:
+        if not data.path:
             raise ConfigError("the models have no prompts to respond to", hint="upload a file or enter its path")
         if len(set(models)) != len(models) or len(models) > 2:
             raise ConfigError(f"expected one or two different models, got {', '.join(models)}")
-        items = await run_in_threadpool(_read_comparisons, source) if source and not models else []
-        self.labels.begin(name, body.get("guidelines"))
-        num_added, num_ignored = await run_in_threadpool(self.labels.add, name, items)
-        if models:
-            paths = {model: self._workspace.resolve_model(model) for model in models}
-            settings = system.split_command(body.get("settings") or "")
-            sampling.sample(
-                self._commands, self.labels, name, paths, source, settings, folder=self._workspace.samples_folder
-            )
-            self.labels.write_note(name, "generation", [source, settings])
-            self.labels.write_note(name, "start", self.labels.read_note(name, "start", models[0]))
-        return JSONResponse({"new": num_added, "old": num_ignored, "is_busy": bool(models)})
+        _check_generation(settings)
+        settings = [*(f"{key}={format_value(value)}" for key, value in data.list_settings().items()), *settings]
+        prompts, counts = load_prompts(data, **rounds.get_reading_options(settings))
+        paths = {model: self._workspace.resolve_policy(model) for model in models}
 
-    async def upload(self, request: Request) -> JSONResponse:
-        """Store the request's body as a data file, and return the path to pass to `create_task`."""
-        path = await save_upload(
-            self._workspace.labels_folder / "uploads", request.query_params["name"], request.stream()
-        )
-        return JSONResponse({"file": str(path)})
+        with self._workspace.jobs.lock, self._labels.transaction():
+            if guidelines is not None:
+                self._labels.create(task, guidelines)
+            self._labels.add_prompts(task, prompts)
+            self._labels.write_note(task, "generation", [None, settings])
+            self._labels.write_note(task, "start", self._labels.read_note(task, "start", models[0]))
+            task_jobs.start_sampling(self._workspace, task, paths, data.path, settings)
+        return {"new": 0, "account": describe_import(counts, len(prompts), "prompts"), "is_busy": True}
 
-    async def order(self, request: Request) -> JSONResponse:
+    def order(self, body: Fields) -> dict[str, Any]:
         """Order a task by the disagreement of reward models, or randomly if the request names none."""
-        body = await request.json()
-        rewards = {name: self._workspace.resolve_model(name) for name in _split_names(body.get("rewards"))}
-        if rewards:
-            sampling.put_disputed_first(
-                self._commands, self.labels, body["task"], rewards, folder=self._workspace.samples_folder
-            )
+        task = self._find(body)
+        if rewards := [self._workspace.resolve_model(name) for name in split_names(body.get("rewards"))]:
+            task_jobs.start_ordering(self._workspace, task, rewards)
         else:
-            self.labels.put_first(body["task"], {})
-        return JSONResponse({"is_busy": bool(rewards)})
+            self._labels.put_first(task, {})
+        return {"is_busy": bool(rewards)}
 
-    async def next(self, request: Request) -> JSONResponse:
-        body = await request.json()
-        item = self.labels.next(body["task"], get_person(request, body), self._rng)
-        return JSONResponse(None if item is None else present_item(asdict(item)))
+    def delete(self, body: Fields) -> None:
+        self._labels.write_note(self._find(body), "is_deleted", True)
 
-    async def vote(self, request: Request) -> JSONResponse:
-        """Store a label and return the next comparison. With ``replace``, the person's earlier label is withdrawn."""
-        body = await request.json()
-        self.labels.vote(
-            body["item"],
-            get_person(request, body),
-            body["choice"],
-            body["order"],
-            edited=body.get("edited"),
-            reason=body.get("reason"),
-            seconds=body.get("seconds"),
-            replace=bool(body.get("replace")),
-        )
-        return await self.next(request)
+    # --- taking labels away ---
 
-    async def undo(self, request: Request) -> JSONResponse:
-        body = await request.json()
-        return JSONResponse({"item": self.labels.undo(body["task"], get_person(request, body))})
+    def export(self, body: Fields) -> dict[str, Any]:
+        """Write a task's files. A file without rows is removed, because it would have labels that were undone."""
+        folder = self._workspace.labels_folder
+        files = build_export(self._labels, self._find(body))
+        for name, rows in files.items():
+            if rows:
+                write_jsonl(folder / name, rows)
+            else:
+                (folder / name).unlink(missing_ok=True)
+        return {"folder": str(folder), "files": {name: len(rows) for name, rows in files.items() if rows}}
 
-    def history(self, request: Request) -> JSONResponse:
-        query = request.query_params
-        person = get_person(request, query)
-        offset = int(query.get("offset", 0))
-        total, items = self.labels.list_history(query["task"], person, only_skipped="skipped" in query, offset=offset)
-        return JSONResponse({"total": total, "items": [present_item(item) for item in items]})
-
-    def quality(self, request: Request) -> JSONResponse:
-        return JSONResponse(outcome.measure_quality(self.labels, request.query_params["task"]))
-
-    async def export(self, request: Request) -> JSONResponse:
-        task = (await request.json())["task"]
-        counts = await run_in_threadpool(outcome.export, self.labels, task, self._workspace.labels_folder)
-        files = {name: count for name, count in counts.items() if count}
-        return JSONResponse({"folder": str(self._workspace.labels_folder), "files": files})
-
-    def backup(self, _: Request) -> Response:
-        headers = {"Content-Disposition": f'attachment; filename="{FILE.name}"', "Cache-Control": "no-store"}
-        return Response(self.labels.serialize(), media_type="application/vnd.sqlite3", headers=headers)
-
-    def download(self, request: Request) -> Response:
+    def download(self, query: Fields) -> Response:
         """Return a task's preferences, or with ``written`` the responses that labellers wrote, as a JSONL file."""
-        task = request.query_params["task"]
-        is_written = "written" in request.query_params
-        rows = (iter_written_responses if is_written else iter_pairs)(self.labels.votes(task))
-        name = quote(f"{task}-demonstrations.jsonl" if is_written else f"{task}.jsonl")
-        headers = {"Content-Disposition": f"attachment; filename*=UTF-8''{name}", "Cache-Control": "no-store"}
+        preferences, written = build_export(self._labels, self._find(query)).items()
+        name, rows = written if "written" in query else preferences
+        headers = {"Content-Disposition": f"attachment; filename*=UTF-8''{quote(name)}", "Cache-Control": "no-store"}
         content = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
         return Response(content, media_type="application/x-ndjson", headers=headers)
 
-    async def rename(self, request: Request) -> JSONResponse:
-        body = await request.json()
-        self._require_idle(body["task"])
-        self.labels.rename(body["task"], body["name"].strip())
-        return JSONResponse({})
+    def backup(self, _: Fields) -> Response:
+        for task in self._labels.read_guidelines():  # Finished responses are only files until they are collected.
+            task_jobs.describe(self._workspace, task)
+            rounds.collect_rounds(self._workspace, task)
+        headers = {"Content-Disposition": f'attachment; filename="{FILE.name}"', "Cache-Control": "no-store"}
+        return Response(self._labels.serialize(), media_type="application/vnd.sqlite3", headers=headers)
 
-    async def delete(self, request: Request) -> JSONResponse:
-        task = (await request.json())["task"]
-        self._require_idle(task)
-        self.labels.write_note(task, "is_deleted", True)
-        return JSONResponse({})
+    # --- rounds ---
 
-    async def restore(self, request: Request) -> JSONResponse:
-        self.labels.write_note((await request.json())["task"], "is_deleted", False)
-        return JSONResponse({})
+    def start_round(self, body: Fields) -> dict[str, Any]:
+        task = self._find(body)
+        rounds.collect_rounds(self._workspace, task)
+        if (data := DataChoice.parse(body)).path:
+            self._labels.add_prompts(task, load_prompts(data)[0])
+        start = (body.get("model") or self._labels.read_note(task, "start", "")).strip()
+        return {"run": rounds.start_round(self._workspace, task, start, split_settings(body.get("settings")))}
 
-    def _require_idle(self, task: str) -> None:
-        if sampling.get_job_name(task) in self._commands.states()[0]:
-            raise ConfigError(f"{task} is still training or generating responses", hint="wait for that to finish")
-
-    async def start_round(self, request: Request) -> JSONResponse:
-        body = await request.json()
-        task = body["task"]
-        settings = body.get("settings") or ""
-        self._require_idle(task)
-        start = (body.get("model") or self.labels.read_note(task, "start", "")).strip()
-        return JSONResponse(
-            {"run": await run_in_threadpool(rounds.start_round, self._workspace, task, start, settings)}
-        )
-
-    def list_wins(self, request: Request) -> JSONResponse:
-        def get_age(model: str) -> float:
-            recipe = Path(self._workspace.resolve_model(model), "recipe.yaml")
-            return recipe.stat().st_mtime if recipe.is_file() else 0.0
-
-        wins = rounds.measure_win_rates(self.labels, request.query_params["task"], get_age)
-        for comparison in wins:
-            verdict = read_verdict(self._workspace.resolve_model(comparison["new"]))
-            if not verdict.is_usable:
-                comparison |= {"result": verdict.title, "cause": verdict.cause}
-        return JSONResponse(wins)
+    def list_wins(self, query: Fields) -> dict[str, Any]:
+        task = self._find(query)
+        rounds.collect_rounds(self._workspace, task)
+        unused = rounds.split_prompts(self._workspace, task)[0]
+        return {"standings": rounds.list_standings(self._workspace, task), "unused_prompts": len(unused)}
 
 
-def _read_comparisons(source: str) -> list[Any]:
-    try:
-        return list(read_items(source))
-    except DataError as error:
-        if not Path(source).is_file() or detect_record_type(source) is not Prompt:
-            raise
-        raise DataError(
-            f"{source} has prompts, but no responses to compare",
-            hint="name one or two models that generate them, or add the columns response_a and response_b",
-        ) from error
+def build_export(labels: Labels, task: str) -> dict[str, list[Mapping[str, Any]]]:
+    """Return a task's preferences and its written responses, by the name of their file."""
+    state = labels.read_labels(task), labels.read_comparisons(task)
+    return {f"{task}.jsonl": [*iter_pairs(*state)], f"{task}-demonstrations.jsonl": [*iter_written_responses(*state)]}
 
 
-def get_person(request: Request, fields: Mapping[str, Any]) -> str:
-    """Return the labeller's name. Only the owner can choose a name; everyone else uses that of their account."""
-    return request.scope["person"] or validate_name(fields.get("person"))
+def _check_generation(settings: list[str]) -> None:
+    """Report a mistyped setting now, while the form is open and before the task exists."""
+    from fairlead.inference.samples.generate import OTHERS, GenerateSettings
+    from fairlead.inference.samples.settings import parse_command_settings
+
+    parse_command_settings("generate", settings, GenerateSettings, OTHERS)
 
 
-def _split_names(names: str | None) -> list[str]:
-    return [name.strip() for name in (names or "").split(",") if name.strip()]
-
-
-def present_item(item: dict[str, Any]) -> dict[str, Any]:
-    """Add a comparison's rendered Markdown, and remove the model names, which would bias the labeller."""
-    prompt = item["prompt"]
-    turns = [prompt] if isinstance(prompt, str) else [turn.get("content") or "" for turn in prompt]
-    responses = [build_answer(response["text"], response.get("finished")) for response in item["answers"]]
-    html = {
-        "prompt": [render_markdown(hide_markers(turn)) for turn in turns],
-        "answers": [render_markdown(response["text"]) for response in responses],
-    }
-    images = [list_thumbnails(turn, SENT_SIZE) for turn in turns]
-    if any(images):
-        item = item | {"images": images}
-    return item | {"answers": responses, "html": html}
+def split_names(names: str | list[str] | None) -> list[str]:
+    """Return the names in a list or in a text with commas. A path that exists is one name."""
+    if isinstance(names, str):
+        names = [names] if os.path.exists(names) else names.split(",")
+    return [name.strip() for name in names or () if name.strip()]

@@ -15,7 +15,7 @@ SUFFIXES = (".csv", ".tsv", ".json", ".jsonl", ".parquet", ".xlsx")
 
 
 async def save_upload(folder: Path, filename: str, chunks: AsyncIterable[bytes]) -> Path:
-    """Write an upload to a new file directly inside ``folder`` and return its path.
+    """Write an upload under its own name to a new subfolder of ``folder``, and return its path.
 
     Raises DataError, and leaves no file behind, if the upload is empty, too large or of an unsupported type.
     """
@@ -23,8 +23,8 @@ async def save_upload(folder: Path, filename: str, chunks: AsyncIterable[bytes])
     suffix = original.suffix.lower()
     if suffix not in SUFFIXES:
         raise DataError(f"cannot upload {original.name!r}: unsupported file type", hint=f"use {', '.join(SUFFIXES)}")
-    stem = re.sub(r"[^\w-]+", "-", original.stem)[:50]
-    path = folder / f"{secrets.token_hex(4)}-{stem}{suffix}"
+    stem = re.sub(r"[^\w ,.()+-]+", "-", original.stem)[:50]
+    path = folder / secrets.token_hex(4) / f"{stem}{suffix}"
     size = 0
     with atomic_write(path) as file:
         async for chunk in chunks:
@@ -38,3 +38,8 @@ async def save_upload(folder: Path, filename: str, chunks: AsyncIterable[bytes])
         if not size:
             raise DataError(f"{original.name} is empty", hint="choose a file that contains prompts or responses")
     return path
+
+
+def hide_upload_folder(text: str, folder: Path) -> str:
+    """Return a message in which uploads to ``folder`` have only the names that their owner knows."""
+    return re.sub(rf"{re.escape(str(folder))}[\\/][0-9a-f]{{8}}[\\/]", "", text)

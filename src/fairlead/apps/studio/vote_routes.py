@@ -2,82 +2,74 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import secrets
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
-from starlette.concurrency import run_in_threadpool
-from starlette.requests import Request
-from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from fairlead.apps.studio.processes import Commands
-from fairlead.apps.studio.task_routes import present_item
+from fairlead.apps.studio.data_files import DataChoice, load_prompts
+from fairlead.apps.studio.label_routes import present_item
+from fairlead.apps.studio.routing import Fields, get, post
+from fairlead.apps.studio.run_files import find_project
+from fairlead.apps.studio.workspace import Workspace
 from fairlead.apps.voting.ballot import BallotFile
-from fairlead.results.diagnostics.voting import format_vote_command
+from fairlead.data.sources import write_jsonl
+
+BALLOT_JOB = "ballot"
 
 
 class VoteRoutes:
     """Every route returns the next pair or, if none is left, the result."""
 
-    def __init__(self, commands: Commands, find_run: Callable[[str], Path]) -> None:
-        self._commands = commands
-        self._find_run = find_run
+    def __init__(self, workspace: Workspace) -> None:
+        self._workspace = workspace
+        self._jobs = workspace.jobs
 
     def list_routes(self) -> list[Route]:
         return [
-            Route("/api/ballot", self.read),
-            Route("/api/ballot/open", self._handle(self._open), methods=["POST"]),
-            Route("/api/ballot/vote", self._handle(_vote), methods=["POST"]),
-            Route("/api/ballot/undo", self._handle(_undo), methods=["POST"]),
+            get("/api/ballot", self.read),
+            post("/api/ballot/open", self.open),
+            post("/api/ballot/vote", self.vote),
+            post("/api/ballot/undo", self.undo),
         ]
 
-    def read(self, request: Request) -> JSONResponse:
-        return self._describe(BallotFile(self._find_run(request.query_params["name"])))
+    def _find(self, fields: Fields) -> BallotFile:
+        return BallotFile(self._workspace.find_run(fields["name"]))
 
-    def _handle(self, change: Callable[[BallotFile, dict[str, Any]], None]) -> Callable[[Request], Any]:
-        def apply(body: dict[str, Any]) -> JSONResponse:
-            file = BallotFile(self._find_run(body["name"]))
-            change(file, body)
-            return self._describe(file)
+    def open(self, body: Fields) -> dict[str, Any]:
+        """Sample the pairs if there are none, or if the request has a file with other prompts."""
+        file = self._find(body)
+        # The command has no input, so it saves the pairs and quits at its first question.
+        arguments = ["compare", str(file.run), "--vote"]
+        if (data := DataChoice.parse(body)).path:
+            prompts = self._workspace.private_folder / "ballots" / f"{secrets.token_hex(8)}.jsonl"
+            write_jsonl(prompts, [{"prompt": prompt} for prompt in load_prompts(data)[0]])
+            arguments += ["--prompts", str(prompts)]
+        with self._jobs.lock:
+            if (data.path or not file.read().pairs) and not self._jobs.is_running(BALLOT_JOB, body["name"]):
+                self._jobs.start(BALLOT_JOB, body["name"], [arguments], directory=find_project(file.run))
+        return self.read(body)
 
-        async def respond(request: Request) -> JSONResponse:
-            return await run_in_threadpool(apply, await request.json())
+    def vote(self, body: Fields) -> dict[str, Any]:
+        with self._find(body).edit() as ballot:
+            ballot.vote(body["item"], body["choice"])
+        return self.read(body)
 
-        return respond
+    def undo(self, body: Fields) -> dict[str, Any]:
+        with self._find(body).edit() as ballot:
+            ballot.undo()
+        return self.read(body)
 
-    def _open(self, file: BallotFile, _: dict[str, Any]) -> None:
-        job = _get_job_name(file)
-        if not file.read().pairs and job not in self._commands.states()[0]:
-            # The command has no input, so it saves the pairs and quits at its first question.
-            self._commands.begin(job, ["compare", str(file.run), "--vote"])
-
-    def _describe(self, file: BallotFile) -> JSONResponse:
-        running, failed = self._commands.states()
-        ballot = file.read()
-        state: dict[str, Any] = {"command": format_vote_command(file.run)}
-        if not ballot.pairs:
-            job = _get_job_name(file)
-            state["problem"] = None if job in running else failed.get(job, "Sampling was stopped. Reload the page.")
-        elif ballot.remaining:
+    def read(self, fields: Fields) -> dict[str, Any]:
+        job = self._jobs.read(BALLOT_JOB, fields["name"])
+        ballot = self._find(fields).read()
+        if ballot.remaining:
             pair = ballot.remaining[0]
-            state["item"] = present_item({"id": pair.id, "prompt": pair.prompt, "answers": [*map(asdict, pair.shown)]})
-            state |= {"done": len(ballot.voted), "total": len(ballot.voted) + len(ballot.remaining)}
-        else:
-            state |= {"votes": asdict(ballot.count_votes()), "is_final": ballot.is_final}
-        return JSONResponse(state)
-
-
-def _vote(file: BallotFile, body: dict[str, Any]) -> None:
-    with file.edit() as ballot:
-        ballot.vote(body["item"], body["choice"])
-
-
-def _undo(file: BallotFile, _: dict[str, Any]) -> None:
-    with file.edit() as ballot:
-        ballot.undo()
-
-
-def _get_job_name(file: BallotFile) -> str:
-    return f"blind pairs of {file.run.parent.name}/{file.run.name}"
+            item = present_item({"id": pair.id, "prompt": pair.prompt, "answers": [*map(asdict, pair.shown)]})
+            return {"item": item, "done": len(ballot.voted), "total": len(ballot.voted) + len(ballot.remaining)}
+        if job is not None and job.is_running:
+            return {"problem": None}
+        if ballot.pairs:
+            return {"votes": asdict(ballot.count_votes()), "is_final": ballot.is_final, "problem": job and job.error}
+        return {"problem": (job and job.error) or "Sampling was stopped. Reload the page."}

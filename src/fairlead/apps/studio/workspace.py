@@ -1,68 +1,91 @@
-"""The folder that a studio serves, with its labels and the commands that it has started."""
+"""The folder that a studio serves, with its labels and its background jobs."""
 
 from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
+from fairlead.apps.studio.jobs import Jobs
 from fairlead.apps.studio.labels import Labels
-from fairlead.apps.studio.processes import Commands
-from fairlead.data.sources import read_source
-from fairlead.data.sources.labels import FILE, PREFIX, WRITTEN
-from fairlead.errors import ConfigError
-from fairlead.run.inputs.command import format_value
+from fairlead.apps.studio.names import check_file_name
+from fairlead.apps.studio.uploads import hide_upload_folder
+from fairlead.data.sources.labels import FILE
+from fairlead.errors import ConfigError, RunError
 from fairlead.utils import system
 
-TRAINABLE_ALGORITHMS = ("dpo", "reward", "simpo", "sft")
-"""The algorithms that can be trained on labels from the page."""
+RUN_JOB = "run"
+"""The kind of the job that trains a run. It has the name of that run."""
 
 
 class Workspace:
     def __init__(self, folder: Path) -> None:
         self.folder = Path(os.path.abspath(folder))
-        self.labels = Labels(self.folder / FILE)
-        self.commands = Commands(self.folder / ".studio")
+        self.private_folder = self.folder / ".studio"
         self.labels_folder = (self.folder / FILE).parent
         self.samples_folder = self.labels_folder / "samples"
+        self.uploads_folder = self.labels_folder / "uploads"
+        self.exports_folder = self.folder / "exports"
+        self.labels = Labels(self.folder / FILE)
+        self.jobs = Jobs(self.private_folder / "jobs")
+
+    def find_run(self, name: str) -> Path:
+        """Return the directory of a run or a pipeline. Symlinks are followed, since runs may be on another disk."""
+        run = Path(os.path.normpath(self.folder / name))
+        if self.folder not in run.parents or not is_run(run):
+            raise RunError(f"there is no run named {name!r} in {self.folder}", hint="choose one on the Runs page")
+        return run
+
+    def find_whole_name(self, name: str) -> str:
+        """Return the name of the run that the user started, which for a stage is that of its pipeline."""
+        parent = name.partition("/")[0]
+        return parent if os.path.isfile(self.folder / parent / "pipeline.yaml") else name
 
     def resolve_model(self, name: str) -> str:
         """Turn the name of a run into its path. Other paths and Hub IDs are returned unchanged."""
-        return str(self.folder / name) if name and (self.folder / name / "recipe.yaml").is_file() else name
+        return str(self.folder / name) if name and os.path.isfile(self.folder / name / "recipe.yaml") else name
 
-    def build_train_command(self, body: Mapping[str, Any], name: str | None = None) -> tuple[str, list[str]]:
-        """Return the name of a new run on a task's labels, and the command-line arguments that start it."""
-        algorithm = body["stage"]
-        task = body["task"]
-        if algorithm not in TRAINABLE_ALGORITHMS:
+    def resolve_policy(self, name: str) -> str:
+        """Like `resolve_model`, but raise an error now if the model does not exist or cannot write responses."""
+        from fairlead.rollout.policy import require_policy
+
+        if not name.strip():
+            raise ConfigError("no model is named", hint="enter the name of a run, a path or a Hub ID")
+        require_policy(path := self.resolve_model(name.strip()))
+        return path
+
+    def check_run_name(self, name: str) -> None:
+        """Raise ConfigError unless a new run can have this name."""
+        check_file_name(name, "run")
+        if not self._is_free(name):
             raise ConfigError(
-                f"cannot train {algorithm!r} on labels", hint=f"choose one of {', '.join(TRAINABLE_ALGORITHMS)}"
+                f"the name {name} is taken in {self.folder}", hint=f"use another one, such as {self.pick_name(name)}"
             )
-        source = f"{PREFIX}{self.folder}/{task}"
-        read_source(source, prefer=(WRITTEN,) if algorithm == "sft" else ())  # Raises if there are no usable labels.
-        arguments = ["train", algorithm, f"model.path={self.resolve_model(body['model'])}", f"data.path={source}"]
-        arguments += [f"run.directory={self.folder}", f"run.name={self._pick_free_name(name or f'{algorithm}-{task}')}"]
-        arguments += system.split_command(body.get("settings") or "")
-        names = [argument.removeprefix("run.name=") for argument in arguments if argument.startswith("run.name=")]
-        return names[-1], arguments
 
-    def build_align_arguments(self, body: Mapping[str, Any]) -> list[str]:
-        """Return the settings of `fairlead align` for a new run in this folder."""
-        name = (body.get("name") or "").strip() or self._pick_free_name("align")
-        if (self.folder / name).is_relative_to(self.labels_folder):
-            raise ConfigError(f"the studio keeps its labels in the folder {name}", hint="choose another name")
-        values = {"model.path": self.resolve_model(body["model"].strip()), "data.path": body["file"].strip()}
-        if body.get("method"):
-            values["method"] = body["method"]
-        values |= {"run.directory": str(self.folder), "run.name": name}
-        extra = system.split_command(body.get("settings") or "")
-        if any(setting.startswith(("run.", "run=")) for setting in extra):
-            raise ConfigError("the studio starts runs only in its own folder", hint="use the field Name")
-        return [*(f"{key}={format_value(value)}" for key, value in values.items()), *extra]
-
-    def _pick_free_name(self, name: str) -> str:
-        running = self.commands.states()[0]
+    def pick_name(self, name: str) -> str:
+        """Return ``name``, with a number if it is taken."""
         candidates = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
-        return next(name for name in candidates if name not in running and not (self.folder / name).exists())
+        return next(filter(self._is_free, candidates))
+
+    def _is_free(self, name: str) -> bool:
+        is_reserved = name.casefold() in (self.labels_folder.name, self.exports_folder.name)
+        return not (is_reserved or os.path.lexists(self.folder / name) or self.jobs.is_running(RUN_JOB, name))
+
+    def shorten(self, text: str) -> str:
+        """Return a message in which an uploaded file has the name that its owner knows."""
+        return hide_upload_folder(text, self.uploads_folder)
+
+
+def is_run(folder: Path) -> bool:
+    return any(os.path.isfile(folder / name) for name in ("recipe.yaml", "pipeline.yaml"))
+
+
+def split_settings(text: str | None) -> list[str]:
+    """Split the field "Other settings" as a shell would."""
+    try:
+        return system.split_command(text or "")
+    except ValueError as error:
+        raise ConfigError(
+            f"the settings {text} have a quotation mark or a backslash that is not closed",
+            hint='close it, as in data.system_prompt="Be brief."',
+        ) from error

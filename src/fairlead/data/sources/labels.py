@@ -1,5 +1,7 @@
 """Reads the studio's labels as rows. This module never writes to the database.
 
+The table `votes` is a log of actions, from which `replay` derives the labels for every reader.
+
 `studio:TASK` refers to a task in `runs/`, and `studio:FOLDER/TASK` to a task in another folder. The suffix `@NUMBER`
 selects the labels as they were after the vote with that ID.
 """
@@ -8,16 +10,19 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from enum import StrEnum
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from fairlead.data.sources.rows import Row
 from fairlead.errors import DataError
 from fairlead.images.markers import list_digests
-from fairlead.images.store import import_images
+from fairlead.images.store import EXPORT_FOLDER, has_image, import_images
 
 PREFIX = "studio:"
 FILE = Path("labels/labels.sqlite")
@@ -30,9 +35,54 @@ OTHER_CHOICES = (TIE, BAD, SKIP)
 WRITTEN = "sft"
 """The word in ``prefer`` that selects the responses written by annotators instead of their comparisons."""
 NEWEST = 2**62
-_VOTES = """select item, person, choice, edited, reason, seconds, votes.created, prompt, answers
-    from votes join items on items.id = item
-    where votes.task = ? and votes.id <= ? and (not undone or undone > ?) order by votes.id"""
+Comparisons = Mapping[int, tuple[Any, Sequence[Mapping[str, Any]]]]
+"""Maps the ID of a comparison to its prompt and its responses."""
+
+
+class Kind(StrEnum):
+    LABEL = "label"
+    CORRECTION = "correction"
+    REPEAT = "repeat"
+    """An answer to a comparison that was shown again without notice."""
+    UNDO = "undo"
+
+
+class Action(NamedTuple):
+    """A row of the table `votes`."""
+
+    id: int
+    item: int
+    person: str
+    kind: Kind
+    choice: str
+    shown: str
+    """The stored index of each response on the screen, as JSON."""
+    edited: str | None
+    reason: str | None
+    seconds: float | None
+    created: float
+
+
+@dataclass(slots=True)
+class Label:
+    """What one person has said about one comparison."""
+
+    action: Action
+    """The first answer, or its latest correction."""
+    seconds: float | None
+    """The time that the first answer took."""
+    repeats: list[Action] = field(default_factory=list[Action])
+    is_consistent: bool | None = None
+    """Whether the first repeat that was not skipped agreed with the label of that time."""
+
+    @property
+    def written(self) -> list[Action]:
+        """The actions with different written responses. A person cannot tell a repeat, so its text is kept too."""
+        by_text: dict[str, Action] = {}
+        for action in (self.action, *self.repeats):
+            if action.edited:
+                by_text.setdefault(action.edited, action)
+        return list(by_text.values())
 
 
 class TaskLocation(NamedTuple):
@@ -75,52 +125,130 @@ def label_rows(source: str, prefer: Collection[str] = ()) -> Iterator[Row]:
     connection, task = _open_database(TaskLocation.parse(source))
     is_written = WRITTEN in prefer
     with closing(connection):
-        votes = read_votes(connection, task.name, task.last)
-        rows = list((iter_written_responses if is_written else iter_pairs)(votes))
+        labels = replay(read_actions(connection, task.name, last=task.last))
+        comparisons = read_comparisons(connection, task.name)
+        rows = list((iter_written_responses if is_written else iter_pairs)(labels, comparisons))
+        import_stored_images(connection, list_digests(json.dumps(rows)), task.folder / FILE.parent)
     if not rows:
         missing = "written responses" if is_written else "comparisons"
         raise DataError(f"{task.name} has no {missing} yet", f"add labels with `fairlead studio {task.folder}`")
-    import_images(list_digests(json.dumps(rows)), task.folder / FILE.parent)
     return (Row(row, f"{source} row {number}") for number, row in enumerate(rows, 1))
 
 
-def read_votes(held: sqlite3.Connection, task: str, last: int = NEWEST) -> Iterator[dict[str, Any]]:
-    """Yield the votes that were not undone, oldest first, each with its prompt and responses."""
-    names = ("item", "person", "choice", "edited", "reason", "seconds", "created", "prompt", "answers")
-    for row in held.execute(_VOTES, (task, last, last)).fetchall():
-        vote = dict(zip(names, row, strict=True))
-        yield vote | {"prompt": json.loads(vote["prompt"]), "answers": json.loads(vote["answers"])}
+def read_actions(
+    connection: sqlite3.Connection, task: str, *, person: str | None = None, last: int = NEWEST
+) -> list[Action]:
+    """Return the actions up to the ID ``last`` that had not been undone by then, oldest first."""
+    has_kinds = "kind" in {column[1] for column in connection.execute("pragma table_info(votes)")}
+    rows = connection.execute(
+        f"""select id, item, person, {"kind, reverses" if has_kinds else "null, null"}, undone,
+        choice, shown, edited, reason, seconds, created
+        from votes where task = ? and person {"is not" if person is None else "="} ? and id <= ? order by id""",
+        (task, person, last),
+    ).fetchall()
+
+    actions: dict[int, Action] = {}
+    earlier = _EarlierLog()
+    for number, item, name, kind, reverses, undone, choice, *details in rows:
+        if kind is None:
+            kind, reverses = earlier.classify(number, (item, name), choice, undone)
+        if kind == Kind.UNDO:
+            actions.pop(reverses or 0, None)
+        else:
+            actions[number] = Action(number, item, name, Kind(kind), choice, *details)
+    return list(actions.values())
 
 
-def iter_pairs(votes: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield one pair for each response that lost a vote. Only an annotator's last vote on an item counts."""
-    for vote in _keep_latest(votes):
-        if vote["choice"] in OTHER_CHOICES:
-            continue
-        best = vote["answers"][int(vote["choice"])]
-        for other in vote["answers"]:
+class _EarlierLog:
+    """Classifies the rows of versions up to 0.5, which stored no kind.
+
+    They wrote the ID of a correction or an undo into the column `undone` of each row that it withdrew.
+    """
+
+    def __init__(self) -> None:
+        self._withdrawn_by: dict[int, int] = {}
+        self._standing_until: dict[tuple[int, str], int] = {}
+
+    def classify(self, number: int, key: tuple[int, str], choice: str, undone: int) -> tuple[Kind, int | None]:
+        """Return the kind of the next row and, for an undo, the ID that it reverses."""
+        if choice == Kind.UNDO:
+            return Kind.UNDO, self._withdrawn_by.get(number)
+        if 0 < undone <= number:  # The first databases only marked the row, with a 1.
+            return Kind.UNDO, None
+
+        until = self._standing_until.get(key, 0)
+        self._standing_until[key] = max(until, undone or NEWEST)
+        self._withdrawn_by[undone] = number
+        if number in self._withdrawn_by:
+            return Kind.CORRECTION, None
+        return Kind.REPEAT if until > number else Kind.LABEL, None
+
+
+def replay(actions: Iterable[Action]) -> list[Label]:
+    """Return one label for each person and comparison, in the order in which they were given or last corrected."""
+    labels: dict[tuple[int, str], Label] = {}
+    for action in actions:
+        key = action.item, action.person
+        label = labels.get(key)
+        if label is None:
+            labels[key] = Label(action, action.seconds)
+        elif action.kind is Kind.REPEAT and label.action.choice != SKIP:
+            label.repeats.append(action)
+            if label.is_consistent is None and action.choice != SKIP:
+                label.is_consistent = action.choice == label.action.choice
+        else:
+            label.action = action
+            labels[key] = labels.pop(key)
+    return list(labels.values())
+
+
+def read_comparisons(connection: sqlite3.Connection, task: str) -> Comparisons:
+    rows = connection.execute("select id, prompt, answers from items where task = ? order by id", (task,))
+    return {item: (json.loads(prompt), json.loads(answers)) for item, prompt, answers in rows}
+
+
+def iter_pairs(labels: Iterable[Label], comparisons: Comparisons) -> Iterator[dict[str, Any]]:
+    """Yield one pair for each response that a label has placed below another."""
+    for action in (label.action for label in labels if label.action.choice not in OTHER_CHOICES):
+        prompt, answers = comparisons[action.item]
+        best = answers[int(action.choice)]
+        for other in answers:
             if other is not best:
-                row = {"prompt": vote["prompt"], "chosen": best["text"], "rejected": other["text"]}
+                row = {"prompt": prompt, "chosen": best["text"], "rejected": other["text"]}
                 models = {"chosen_model": best.get("model"), "rejected_model": other.get("model")}
                 if not all(finished := [response.get("finished", True) for response in (best, other)]):
                     row["finished"] = finished
-                yield row | models | _get_metadata(vote)
+                yield row | models | _get_metadata(action)
 
 
-def iter_written_responses(votes: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, Any]]:
+def iter_written_responses(labels: Iterable[Label], comparisons: Comparisons) -> Iterator[dict[str, Any]]:
     """Yield the responses that annotators wrote themselves."""
-    for vote in _keep_latest(votes):
-        if vote["edited"]:
-            yield {"prompt": vote["prompt"], "response": vote["edited"], **_get_metadata(vote)}
+    for action in (action for label in labels for action in label.written):
+        yield {"prompt": comparisons[action.item][0], "response": action.edited, **_get_metadata(action)}
 
 
-def _keep_latest(votes: Iterable[Mapping[str, Any]]) -> Iterable[Mapping[str, Any]]:
-    return {(vote["item"], vote["person"]): vote for vote in votes}.values()
+def _get_metadata(action: Action) -> dict[str, Any]:
+    metadata = {"annotator": action.person, "labelled": datetime.fromtimestamp(action.created, UTC).isoformat()}
+    return metadata | ({"reason": action.reason} if action.reason else {})
 
 
-def _get_metadata(vote: Mapping[str, Any]) -> dict[str, Any]:
-    metadata = {"annotator": vote["person"], "labelled": datetime.fromtimestamp(vote["created"], UTC).isoformat()}
-    return metadata | ({"reason": vote["reason"]} if vote["reason"] else {})
+def import_stored_images(connection: sqlite3.Connection, digests: Iterable[str], folder: Path) -> None:
+    """Put the images that this machine's cache lacks into it, from the database or from the ``folder`` around it."""
+    missing = [digest for digest in digests if not has_image(digest)]
+    import_images(missing, folder)
+    if not missing or not _has_table(connection, "images"):
+        return
+
+    with TemporaryDirectory() as temporary:
+        Path(temporary, EXPORT_FOLDER).mkdir()
+        for digest in missing:
+            for (content,) in connection.execute("select content from images where digest = ?", (digest,)):
+                Path(temporary, EXPORT_FOLDER, digest).write_bytes(content)
+        import_images(missing, Path(temporary))
+
+
+def _has_table(connection: sqlite3.Connection, name: str) -> bool:
+    return connection.execute("select 1 from sqlite_master where name = ?", (name,)).fetchone() is not None
 
 
 def _open_database(task: TaskLocation) -> tuple[sqlite3.Connection, TaskLocation]:
@@ -131,7 +259,7 @@ def _open_database(task: TaskLocation) -> tuple[sqlite3.Connection, TaskLocation
     try:
         connection = sqlite3.connect(f"{file.resolve().as_uri()}?mode=ro", uri=True, timeout=30)
         names = [name for (name,) in connection.execute("select name from tasks order by created")]
-        if connection.execute("select 1 from sqlite_master where name = 'former_names'").fetchone():
+        if _has_table(connection, "former_names"):
             present_names = dict(connection.execute("select name, task from former_names"))
             task = task._replace(name=present_names.get(task.name, task.name))
     except sqlite3.Error as error:

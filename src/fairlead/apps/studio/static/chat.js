@@ -1,160 +1,130 @@
-// Chat with one model, or with two whose responses are compared. The conversation is kept in localStorage.
-import { asPost, button, element, field, fill, formValues, formatNumber, guarded, isTyping, labeller, markdown, note, plainText, request, row, send, truncatedBadge } from "./common.js";
+// Chat with one model, or with two whose responses are compared. The server keeps the conversation, and the URL names it.
+import { alert, button, element, field, fill, fillIfChanged, form, formValues, formatNumber, guarded, isTyping, labeller, markdown, note, plainText, poll, query, request, row, truncatedBadge } from "./common.js";
 import { withKey } from "./comparison.js";
 
-export async function showChat(view, requestedModel, signal) {
-  const { runs, folder } = await request("/api/runs");
-  const storageKey = `chat:${folder}`;
-  const namesOf = (role) => runs.filter((run) => run.model === role).map((run) => run.name);
-  const saved = JSON.parse(localStorage.getItem(storageKey)) ?? {};
-  // An exchange has the `messages` that were sent, the `responses`, and the index of the `chosen` one, if any.
-  let { exchanges = [], seed = 0 } = saved;
-  let generation = null;
+const create = async (settings, exchanges = []) => (await request("/api/chats", { settings, exchanges })).id;
 
-  const settings = element("form", { class: "chat-settings card", oninput: save, onsubmit: (event) => event.preventDefault() },
+// A link with `models` begins a conversation with them. Otherwise, the latest conversation continues.
+async function findConversation(models, defaultModel, folder) {
+  const earlier = JSON.parse(localStorage.getItem(`chat:${folder}`)); // Version 0.5 kept its one conversation here.
+  if (earlier?.exchanges?.length) await create(earlier.settings, earlier.exchanges);
+  localStorage.removeItem(`chat:${folder}`);
+
+  if (models.length) return create({ model: models[0], other: models[1] ?? "" });
+  return (await request("/api/chats"))[0]?.id ?? create({ model: defaultModel });
+}
+
+export async function showChat(view, id, models, signal) {
+  const { runs, folder } = await request("/api/runs");
+  const namesOf = (role) => runs.filter((run) => run.model === role).map((run) => run.name);
+  id ||= await findConversation(models, namesOf("policy")[0] ?? "", folder);
+  if (signal.aborted) return;
+  history.replaceState(null, "", `#/chat/${id}`);
+
+  let conversation = null;
+  let saving = Promise.resolve();
+  const unsaved = new Map(); // The settings that are on their way to the server, which must not overwrite them.
+  const act = (verb, fields = {}) => request(`/api/chat/${verb}`, { id, ...fields });
+
+  const others = element("select", { "aria-label": "Conversation", onchange: () => (location.hash = `#/chat/${others.value}`) });
+  const settings = form(() => {}, [
     field("model", "Model", { list: "policies", placeholder: "A run name, path or Hub ID" }),
     field("other", "Compare with (optional)", { list: "policies" }),
     field("reward", "Reward model (optional)", { list: "rewards" }),
     element("div", { class: "fields" },
-      field("temperature", "Temperature", { type: "number", min: 0, max: 2, step: 0.1 }),
+      field("temperature", "Temperature", { type: "number", min: 0, max: 2, step: "any" }),
       field("max_new_tokens", "Max new tokens", { type: "number", min: 1 }),
     ),
     field("system", "System prompt (optional)", { rows: 3 }),
-    Object.entries({ policies: "policy", rewards: "reward" }).map(([id, role]) =>
-      element("datalist", { id }, namesOf(role).map((value) => element("option", { value }))),
-    ),
-  );
-  const initial = { model: namesOf("policy")[0] ?? "", temperature: 0.7, max_new_tokens: 256, ...saved.settings };
-  if (requestedModel) initial.model = requestedModel;
-  for (const [name, value] of Object.entries(initial)) settings.elements[name].value = value;
+    Object.entries({ policies: "policy", rewards: "reward" }).map(([list, role]) => element("datalist", { id: list }, namesOf(role).map((value) => element("option", { value })))),
+  ], { class: "chat-settings card" });
+  settings.addEventListener("input", ({ target: { name, value } }) => {
+    unsaved.set(name, value);
+    saving = saving.then(guarded(() => act("settings", { settings: { [name]: value } })));
+  });
 
   const transcript = element("div", { class: "transcript" });
-  const input = element("textarea", { rows: 2, "aria-label": "Message", placeholder: "Write a message. Enter sends it, and Shift+Enter adds a line." });
+  const input = element("textarea", { name: "text", rows: 2, "aria-label": "Message", placeholder: "Write a message. Enter sends it, and Shift+Enter adds a line." });
   const sendButton = element("button", { class: "main" }, "Send");
-  const stopButton = button("Stop", () => generation?.abort(), { disabled: true });
-  const resetButton = button("New conversation", () => {
-    exchanges = [];
-    save();
-    fill(transcript);
-  });
-  const composer = element("form", { class: "composer", onsubmit: guarded(submit) }, input, row(sendButton, stopButton, resetButton));
-  fill(view, element("h1", {}, "Chat"), element("div", { class: "chat" }, settings, element("div", {}, transcript, composer)));
-
-  function save() {
-    localStorage.setItem(storageKey, JSON.stringify({ exchanges, seed, settings: formValues(settings) }));
-  }
-
-  // The conversation continues with the chosen response of each exchange, or else with the first one.
-  function buildMessages(text) {
-    const system = settings.elements.system.value.trim();
-    const history = exchanges.flatMap(({ messages, responses, chosen }) => [messages.at(-1), { role: "assistant", content: responses[chosen ?? 0].text }]);
-    return [...(system ? [{ role: "system", content: system }] : []), ...history, { role: "user", content: text }];
-  }
+  const stopButton = button("Stop", () => act("stop"), { disabled: true });
+  const composer = form(submit, [input, row(sendButton, stopButton)], { class: "composer", draft: `chat ${id}` });
+  const begin = async () => (location.hash = `#/chat/${await create(formValues(settings))}`);
+  const remove = async () => confirm("Delete this conversation? The labels that you gave in it are kept.") && act("delete").then(() => (location.hash = "#/chat"));
 
   const awaitsChoice = (exchange) =>
-    exchange === exchanges.at(-1) && exchange?.chosen === undefined && new Set(exchange?.responses.map(({ text }) => text)).size > 1;
-
-  async function render() {
-    const texts = exchanges.flatMap(({ responses }) => responses.map(({ text }) => text));
-    const html = await request("/api/markdown", { texts });
-    const rendered = new Map(texts.map((text, index) => [text, html[index]]));
-    fill(transcript, exchanges.map((exchange) => exchangeView(exchange, rendered, awaitsChoice(exchange) && choose)));
-  }
+    Boolean(exchange) && exchange === conversation.exchanges.at(-1) && !conversation.is_generating && exchange.chosen === undefined &&
+    exchange.responses.every(({ done, text }) => done || text) && new Set(exchange.responses.map(({ text }) => text)).size > 1;
 
   async function choose(choice) {
-    const exchange = exchanges.at(-1);
-    if (!awaitsChoice(exchange)) return;
-    exchange.chosen = choice; // Set first, so that a second click cannot vote again.
-    try {
-      await request("/api/prefer", { person: labeller(), turns: exchange.messages, answers: exchange.responses, choice });
-    } catch (error) {
-      delete exchange.chosen;
-      throw error;
-    }
-    save();
-    await render();
+    await act("choose", { person: labeller(), exchange: conversation.exchanges.length - 1, choice });
+    await refresh();
     input.focus();
   }
 
-  async function submit() {
-    const { model, other, reward, temperature, max_new_tokens } = formValues(settings);
-    const models = [model.trim(), other.trim()].filter(Boolean);
-    const text = input.value.trim();
-    if (!text || generation || !settings.reportValidity()) return;
-    if (!models.length) throw new Error("Enter a model: a run name, a path or a Hub ID.");
-    const exchange = { messages: buildMessages(text), responses: models.map((name) => ({ model: name, text: "", finished: false })) };
-    const live = element("div");
-    const showLive = () => fill(live, exchangeView(exchange));
-    transcript.querySelectorAll("button").forEach((oldButton) => oldButton.remove());
-    transcript.append(showLive());
+  async function submit({ text }) {
+    if (!text.trim() || conversation.is_generating || !settings.reportValidity()) return;
+    await saving;
+    await act("send", { text: text.trim(), settings: formValues(settings) });
+    if (input.value === text) input.value = "";
+    input.dispatchEvent(new Event("input", { bubbles: true })); // This clears the draft.
+    await refresh();
     composer.scrollIntoView({ block: "nearest" });
-    input.value = "";
-    generation = new AbortController();
-    [sendButton.disabled, resetButton.disabled, stopButton.disabled] = [true, true, false];
-    const sampling = { temperature: Number(temperature || 0.7), max_new_tokens: Number(max_new_tokens || 256), seed: seed++ };
-    try {
-      const body = { models, reward: reward.trim(), turns: exchange.messages, settings: sampling };
-      for await (const { at, ...update } of streamEvents(body, AbortSignal.any([generation.signal, signal]))) {
-        Object.assign(exchange.responses[at], update);
-        showLive();
-      }
-    } catch (error) {
-      if (error.name !== "AbortError") throw error;
-    } finally {
-      exchange.responses = exchange.responses.filter((response) => response.done || response.text);
-      if (exchange.responses.length) exchanges.push(exchange);
-      else input.value ||= text; // Nothing was generated, so the user can send the message again.
-      save();
-      await render().finally(() => {
-        generation = null;
-        [sendButton.disabled, resetButton.disabled, stopButton.disabled] = [false, false, true];
-      });
-    }
-    if (awaitsChoice(exchange) && !input.value) input.blur(); // Let the keys 1 and 2 choose a response.
   }
 
+  async function render(result) {
+    const isNewExchange = result.exchanges.length !== conversation?.exchanges.length;
+    const hasEnded = conversation && !result.is_generating && (conversation.is_generating || isNewExchange);
+    conversation = result;
+    for (const [name, value] of Object.entries(result.settings)) {
+      if (unsaved.get(name) === value) unsaved.delete(name);
+      if (!unsaved.has(name) && settings.elements[name].value !== value) settings.elements[name].value = value;
+    }
+    [sendButton.disabled, stopButton.disabled] = [result.is_generating, !result.is_generating];
+    result.exchanges.forEach((exchange, index) => {
+      const isLive = result.is_generating && index === result.exchanges.length - 1;
+      const node = transcript.children[index] ?? transcript.appendChild(element("div", { class: "turn" }));
+      fillIfChanged(node, [exchange, isLive, awaitsChoice(exchange)], () => exchangeView(exchange, isLive, awaitsChoice(exchange) && choose));
+    });
+    if (hasEnded && awaitsChoice(result.exchanges.at(-1)) && !input.value) input.blur(); // Let the keys 1 and 2 choose a response.
+    if (!isNewExchange) return;
+
+    const listed = (await request("/api/chats")).filter((each) => each.title !== null || each.id === id);
+    fill(others, listed.map((each) => element("option", { value: each.id, selected: each.id === id }, each.title === null ? "This conversation" : `${each.model.split("/").at(-1)}: ${each.title}`)));
+  }
+
+  const refresh = await poll(`/api/chat?${query({ id })}`, () => (conversation?.is_generating ? 150 : 1500), render, signal);
+  fill(view,
+    element("div", { class: "page-header" }, element("h1", {}, "Chat"), row(others, button("New conversation", begin), button("Delete", remove))),
+    element("div", { class: "chat" }, settings, element("div", {}, transcript, composer)),
+  );
   input.addEventListener("keydown", (event) => {
     if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
     event.preventDefault();
     composer.requestSubmit();
   });
   addEventListener("keydown", (event) => {
-    if (isTyping(event) || generation || event.key.length > 1 || event.key === " ") return;
-    if (/^[12]$/.test(event.key) && awaitsChoice(exchanges.at(-1))) guarded(() => choose(event.key - 1))(event);
+    if (isTyping(event) || conversation.is_generating || event.key.length > 1 || event.key === " ") return;
+    if (/^[12]$/.test(event.key) && awaitsChoice(conversation.exchanges.at(-1))) guarded(() => choose(event.key - 1))(event);
     else input.focus();
   }, { signal });
-  await render();
   input.focus({ preventScroll: true });
 }
 
-// Without `rendered`, the responses are still streaming and are shown as plain text.
-function exchangeView({ messages, responses, chosen }, rendered, onChoose) {
-  const isBlind = responses.length > 1 && (!rendered || onChoose); // Names and rewards would bias the choice.
-  const cards = responses.map(({ model, text, finished, done, tokens, speed, score }, index) => {
+function exchangeView({ messages, responses, chosen, error }, isLive, onChoose) {
+  const isBlind = responses.length > 1 && (isLive || onChoose); // Names and rewards would bias the choice.
+  const cards = responses.map(({ model, plain, html, finished, done, tokens, speed, score }, index) => {
     const facts = [!isBlind && model, tokens && `${tokens} tokens`, speed && `${formatNumber(speed)} tokens/s`, !isBlind && score != null && `reward ${formatNumber(score)}`];
-    const html = text && rendered?.get(text);
     return element("section", { class: `answer card${chosen === index ? " chosen" : ""}`, "aria-label": `Response ${index + 1}` },
-      html ? markdown(html) : plainText(text || (rendered ? "" : "…")),
-      rendered && !finished && element("p", {}, done ? truncatedBadge() : "(stopped)"),
+      html && !isBlind ? markdown(html) : plainText(plain || (isLive ? "…" : "")), // A vote is on exactly what was written.
+      !isLive && !finished && element("p", {}, done ? truncatedBadge() : "(stopped)"),
       note(facts.filter(Boolean).join(" · ")),
       onChoose && button(withKey(index + 1, "This one is better"), () => onChoose(index)),
     );
   });
-  return element("div", { class: "turn" }, element("div", { class: "question" }, plainText(messages.at(-1).content)), element("div", { class: "answers" }, cards));
-}
-
-// Yields the server-sent events of one request to /api/answer.
-async function* streamEvents(body, signal) {
-  const response = await send("/api/answer", { ...asPost(body), signal });
-  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  let buffer = "";
-  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
-    const lines = (buffer + chunk.value).split("\n\n");
-    buffer = lines.pop();
-    for (const line of lines) {
-      const event = JSON.parse(line.replace(/^data: /, ""));
-      if (event.error) throw new Error(event.error);
-      yield event;
-    }
-  }
+  const hasText = responses.some(({ text }) => text);
+  return [
+    element("div", { class: "question" }, plainText(messages.at(-1).content)),
+    (hasText || !error) && element("div", { class: "answers" }, cards),
+    Boolean(error) && alert(error),
+  ];
 }

@@ -7,15 +7,16 @@ export async function send(path, options = {}) {
     response = await fetch(path, options);
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Error('Cannot reach the studio. Restart it with "fairlead studio". Your labels are saved.');
+    throw new Error('Cannot reach the studio. Check that it is running, and try again.');
   }
   if (response.ok) return response;
   if (response.status === 401) throw new Error("You are signed out. Reload the page to sign in again.");
   const body = await response.json().catch(() => ({}));
-  throw new Error(body.error ?? `The studio returned error ${response.status}. See its terminal for details.`);
+  const error = new Error(body.error ?? `The studio returned error ${response.status}. See its terminal for details.`);
+  throw Object.assign(error, { isRefusal: response.status === 400, isAboutData: Boolean(body.is_about_data) });
 }
 
-export const asPost = (body) => ({
+const asPost = (body) => ({
   method: "POST",
   headers: { "Content-Type": "application/json" },
   body: JSON.stringify(body),
@@ -32,6 +33,14 @@ export const query = (fields) =>
 export function fill(parent, ...children) {
   parent.replaceChildren(...children.flat(Infinity).filter((child) => child != null && child !== false));
   return parent;
+}
+
+// Replaces an element's children only if `value` changed, so that a refresh does not close, reset or blur anything in it.
+export function fillIfChanged(node, value, build) {
+  const key = JSON.stringify(value ?? null);
+  if (node.renderedKey !== key) fill(node, build());
+  node.renderedKey = key;
+  return node;
 }
 
 export function element(tag, attributes = {}, ...children) {
@@ -53,12 +62,30 @@ export function markdown(html) {
 
 export const plainText = (text) => element("p", { class: text ? "prose" : "prose empty" }, text || "(empty)");
 export const note = (...children) => element("p", { class: "small" }, children);
+export const alert = (...children) => element("p", { class: "alert" }, children);
+export const command = (text) => element("pre", { class: "command" }, text);
+export const linkButton = (label, href, attributes = {}) => element("a", { class: "button", href, ...attributes }, label);
 export const badge = (text, tone = "") => element("span", { class: `badge ${tone}` }, text);
 export const truncatedBadge = () => badge("Truncated at the length limit", "warning");
 export const row = (...children) => element("div", { class: "row" }, children);
 
 export const button = (label, action, attributes = {}) =>
   element("button", { type: "button", onclick: guarded(action), ...attributes }, label);
+
+// A form whose `onSubmit` receives its values. With a `draft` name, its input outlasts a reload or another page.
+export function form(onSubmit, children, { draft, ...attributes } = {}) {
+  const node = element("form", { onsubmit: guarded(() => onSubmit(formValues(node))), ...attributes }, children);
+  if (!draft) return node;
+  for (const [name, value] of Object.entries(readDraft(draft) ?? {})) {
+    if (node.elements[name]) node.elements[name].value = value;
+  }
+  // Only what the person has typed is kept, so that the other fields follow their defaults.
+  node.addEventListener("input", ({ target }) => target.name && target.type !== "file" && writeDraft(draft, { ...readDraft(draft), [target.name]: target.value }));
+  return node;
+}
+
+export const readDraft = (name) => JSON.parse(sessionStorage.getItem(`draft:${name}`));
+export const writeDraft = (name, value) => sessionStorage.setItem(`draft:${name}`, JSON.stringify(value));
 
 // A labelled form control. With `rows`, it is a text area.
 export const field = (name, label, attributes = {}) =>
@@ -80,24 +107,39 @@ export function table(headers, rows, className = "") {
 // A collapsible section. `onOpen` runs every time it is opened.
 export function section(title, content, onOpen = () => {}) {
   const details = element("details", { class: "section" }, element("summary", {}, title), content);
-  details.addEventListener("toggle", () => details.open && Promise.resolve(onOpen()).catch((error) => showError(error.message)));
+  details.addEventListener("toggle", () => details.open && Promise.resolve(onOpen()).catch((error) => showError(error.message, details.lastChild)));
   return details;
 }
 
-export function showError(message) {
+// Shows the page's one error next to the `origin` of the action, or else in the banner. An empty message removes it.
+export function showError(message, origin = null) {
+  document.querySelectorAll("p.error").forEach((node) => node.remove());
+  const isInPlace = origin instanceof Element && origin.isConnected;
   const banner = document.getElementById("error");
-  banner.textContent = message;
-  banner.hidden = !message;
+  banner.hidden = !message || isInPlace;
+  banner.firstElementChild.textContent = banner.hidden ? "" : message;
+  if (!message || !isInPlace) return;
+
+  const node = element("p", { class: "alert error", role: "alert" }, message);
+  if (origin.matches("form")) origin.append(node);
+  else (origin.closest(".row") ?? origin).after(node);
+  node.scrollIntoView({ block: "nearest" });
 }
 
-// Wraps an event handler so that its errors appear in the error banner.
+// Wraps an event handler so that its errors appear where the person acted. A control does one thing at a time.
 export const guarded = (action) => async (event) => {
   event?.preventDefault?.();
+  const origin = event?.currentTarget;
+  const isControl = origin instanceof Element && origin.matches("button, form");
+  if (isControl && origin.ariaBusy) return;
+  if (isControl) origin.ariaBusy = "true";
   showError("");
   try {
     await action(event);
   } catch (error) {
-    showError(error.message);
+    showError(error.message, origin);
+  } finally {
+    if (isControl) origin.ariaBusy = null;
   }
 };
 
@@ -106,27 +148,39 @@ export const isTyping = (event) =>
   event.ctrlKey || event.metaKey || event.altKey || event.repeat || /^(INPUT|TEXTAREA|SELECT)$/.test(event.target.tagName);
 
 // Fetches `path` now and at an interval, and calls `render` whenever the result changes, until `signal` aborts.
+// `path` and `milliseconds` may be functions. A function that updates at once is returned, and passed to `render`.
 export async function poll(path, milliseconds, render, signal) {
-  let previous = null;
-  let hasFailed = false;
+  const current = (value) => (typeof value === "function" ? value() : value);
+  let [previous, numRequests, newestRendered, hasFailed, timer] = [null, 0, 0, false, 0];
   const update = async () => {
-    const text = await (await send(path)).text();
-    if (text !== previous && !signal.aborted) await render(JSON.parse((previous = text)));
+    const number = ++numRequests;
+    try {
+      const text = await (await send(current(path))).text();
+      if (number < newestRendered || signal.aborted) return;
+      newestRendered = number;
+      if (text !== previous) await render(JSON.parse((previous = text)), update);
+    } finally {
+      schedule();
+    }
   };
   const repeat = async () => {
     if (signal.aborted) return;
+    if (document.hidden) return schedule();
     try {
-      if (!document.hidden) await update();
-      if (hasFailed) showError("");
+      await update();
+      if (hasFailed) document.getElementById("error").hidden = true;
       hasFailed = false;
     } catch (error) {
+      if (!signal.aborted && !hasFailed && !document.querySelector("p.error")) showError(error.message);
       hasFailed = true;
-      if (!signal.aborted) showError(error.message);
     }
-    setTimeout(repeat, milliseconds);
   };
+  function schedule() {
+    clearTimeout(timer);
+    timer = setTimeout(repeat, current(milliseconds));
+  }
   await update();
-  setTimeout(repeat, milliseconds);
+  return update;
 }
 
 export function formatNumber(value) {
@@ -147,6 +201,8 @@ export function formatDate(seconds) {
 }
 
 export const taskUrl = (name) => `#/label/${encodeURIComponent(name)}`;
+export const runUrl = (name) => `#/runs/${name.split("/").map(encodeURIComponent).join("/")}`;
+export const capitalise = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const percent = (share) => (share === null ? "" : `${Math.round(100 * share)} %`);
 export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 

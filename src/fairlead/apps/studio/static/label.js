@@ -1,24 +1,27 @@
 // The page on which a task is labelled, by keyboard or with buttons.
-import { button, element, fill, formatNumber, guarded, isTyping, labeller, note, percent, plural, query, request, row, section, table, taskUrl, user } from "./common.js";
-import { SHORTCUTS, comparisonForm, withKey } from "./comparison.js";
-import { describeProgress } from "./runs.js";
+import { alert, button, element, fill, fillIfChanged, formatNumber, guarded, isTyping, labeller, linkButton, note, percent, plural, poll, query, readDraft, request, row, section, table, taskUrl, user, writeDraft } from "./common.js";
+import { SHORTCUTS, comparisonForm, showFromTop, withKey } from "./comparison.js";
+import { runCard } from "./runs.js";
 import { exportSection, orderingForm, renameSection, taskForm, trainingSection } from "./tasks.js";
 
 const MAX_SECONDS_PER_LABEL = 300; // A longer time means that the labeller took a break.
 
-// What the round of a busy task is doing. Only the owner of the studio may list runs.
-async function describeActivity(task) {
-  const { runs } = await request("/api/runs");
-  const run = runs.find((each) => each.task === task && ["starting", "running"].includes(each.status));
-  if (!run) return "The models are loading or generating responses";
-  if (!run.step) return `Preparing to train ${run.name}`;
-  return run.step < run.steps ? `Training ${run.name}: ${describeProgress(run)}` : `Checking the responses of ${run.name}`;
-}
+export const taskPath = (name) => `/api/task?${query({ task: name, person: labeller() })}`;
+export const fetchTask = (name) => request(taskPath(name));
+export const roundUrl = (task, round) => `${taskUrl(task)}?${query({ round })}`;
 
-export async function fetchTask(name) {
-  const task = (await request(`/api/tasks?${query({ person: labeller() })}`)).find((task) => task.name === name);
-  if (!task) throw new Error(`There is no task named "${name}". Choose one on the Label page.`);
-  return task;
+// What a task is waiting for: its unfinished rounds, and its job. Only the owner receives these.
+export function activityCards(task, refresh) {
+  const { job, awaited = [] } = task;
+  const action = (label, verb) => button(label, () => request(`/api/task/${verb}`, { task: task.name }).then(refresh));
+  const outcome = { running: "is in progress", stopped: "was stopped", failed: "has failed" }[job?.status];
+  return [
+    awaited.map((run) => runCard(run, refresh)),
+    job && element("section", { class: "activity card" },
+      row(element("b", { class: "wide" }, `${job.activity} ${outcome}.`), job.status === "running" ? action("Stop", "stop") : [action("Resume", "resume"), action("Discard", "discard")]),
+      Boolean(job.error) && alert(job.error),
+    ),
+  ];
 }
 
 // The title, the tabs and the labeller's name. `onRename` runs when the owner enters a different name.
@@ -36,89 +39,142 @@ export function taskHeader(task, activeTab, onRename) {
   ];
 }
 
-export async function showLabelling(view, name, signal) {
+// `round` limits the page to the comparisons of one round. By default, that is the newest one that is not done.
+export async function showLabelling(view, name, round, signal) {
   let task = await fetchTask(name);
   let current = null;
   let isSaving = false;
-  let retryTimer = 0;
+  let isChosen = round !== null;
   const session = { labels: 0, seconds: 0 };
-  const [content, agreement, progress] = [element("div"), element("div"), element("progress", { "aria-label": "Progress" })];
-  const counter = element("p", { class: "small", "aria-live": "polite" });
+  const [activity, content, agreement, added] = [element("div"), element("div"), element("div"), element("div", { role: "status" })];
+  const [progress, counter] = [element("progress", { "aria-label": "Progress" }), element("p", { class: "small", "aria-live": "polite" })];
+  const scope = element("select", { "aria-label": "Comparisons", onchange: guarded(() => chooseRound(scope.value)) });
+  const showAccount = (lines) => fill(added, lines?.length > 0 && element("section", { class: "activity card" }, lines.map((line) => note(line))));
   fill(view,
     taskHeader(task, "Label", reload),
-    element("div", { class: "counter" }, progress, counter),
+    added,
+    activity,
+    element("div", { class: "counter" }, progress, counter, scope),
     content,
     !user.name && [
       trainingSection(name),
-      section("Add comparisons", taskForm(name, reload)),
-      section("Order of comparisons", orderingForm(name, () => fetchTask(name), reload)),
+      section("Add comparisons", taskForm(name, (account) => (showAccount(account), added.scrollIntoView({ block: "nearest" }), refresh()))),
+      section("Order of comparisons", orderingForm(name, () => refresh())),
       exportSection(name),
-      renameSection(name),
+      renameSection(task.name),
     ],
     section("Agreement between labellers", agreement, () => showAgreement(agreement, name)),
   );
+  showAccount(readDraft(`account ${name}`));
+  writeDraft(`account ${name}`, null);
+
+  // A comparison on which the person has begun to write comes back until they have voted on it.
+  const draftName = () => `label ${name} ${labeller()}`;
+  const fields = () => ({ task: name, person: labeller(), round });
 
   async function reload() {
-    const item = await request("/api/next", { task: name, person: labeller() });
-    task = await fetchTask(name); // Fetched second, so that the counts include comparisons that have just arrived.
-    if (!item && task.is_busy && !user.name) task.activity = await describeActivity(name);
-    show(item);
+    await refresh();
+    show(readDraft(draftName()) ?? (await request("/api/next", fields())));
   }
 
-  async function undo() {
-    const { item } = await request("/api/undo", { task: name, person: labeller() });
-    if (item === null) throw new Error("You have no label to undo.");
-    await reload();
-    counter.append(". Your last label was undone.");
+  function chooseRound(choice) {
+    [round, isChosen] = [choice, true];
+    history.replaceState(null, "", roundUrl(task.name, round));
+    scope.blur();
+    showCounts();
+    return reload();
   }
 
-  function show(item) {
+  function showCounts() {
+    if (!isChosen && !current) round = task.rounds.findLast(({ done, items }) => done < items)?.name ?? round;
+    const { done, items } = task.rounds.find((each) => each.name === round) ?? task;
     const pace = session.labels >= 5 ? ` (${Math.round((3600 * session.labels) / session.seconds)} per hour)` : "";
     const identical = task.identical ? `. The responses to ${plural(task.identical, "prompt")} were identical and are not shown` : "";
-    counter.textContent = `${task.done} of ${plural(task.items, "comparison")} done${pace}, ${plural(task.labels, "label")} in total${identical}`;
-    Object.assign(progress, { max: task.items || 1, value: task.done });
-    clearTimeout(retryTimer);
-    const undoButton = button(withKey("u", "Undo"), undo);
-    if (!item) {
-      current = null;
-      const idle = task.items ? "You have labelled every comparison." : "This task has no comparisons yet. Add some below.";
-      const message = task.problem ?? (task.is_busy ? `${task.activity ?? "The models are training or generating responses"}. New comparisons will appear here.` : idle);
-      if (content.querySelector(".notice p")?.textContent !== message) {
-        const results = !user.name && element("a", { class: "button", href: `${taskUrl(name)}/results` }, "See the results");
-        fill(content, element("div", { class: "notice card" }, element("p", {}, message), task.done > 0 && row(results, undoButton)));
-      }
-      retryTimer = setTimeout(() => signal.aborted || reload().catch(() => show(null)), 1000); // More may be added.
-      return;
+    counter.textContent = `${done} of ${plural(items, "comparison")} done${pace}, ${plural(task.labels, "label")} in total${identical}`;
+    Object.assign(progress, { max: items || 1, value: done });
+
+    const names = task.rounds.map((each) => each.name);
+    fillIfChanged(scope, names, () => ["", ...names].map((value) => element("option", { value }, value ? `Only ${value}` : "All comparisons")));
+    Object.assign(scope, { value: round ?? "", hidden: !names.length });
+  }
+
+  // Only one vote or undo is on its way at a time, so each applies to what the person was looking at.
+  async function exclusively(action) {
+    if (isSaving) return;
+    isSaving = true;
+    try {
+      await action();
+    } finally {
+      isSaving = false;
     }
+  }
+
+  const undo = () => exclusively(async () => {
+    const item = await request("/api/undo", fields());
+    show(item, item.kind === "correction" ? "Your correction was undone. This is your earlier label." : "Your last label was undone.");
+    await refresh();
+  });
+
+  const save = (item, label, seconds) => exclusively(async () => {
+    const isDraft = readDraft(draftName())?.id === item.id;
+    const next = await request("/api/vote", { ...fields(), seconds, ...label }).catch((error) => {
+      if (isDraft && error.isRefusal) writeDraft(draftName(), null);
+      throw new Error(`This label was not saved: ${error.message}`);
+    });
+    if (isDraft) writeDraft(draftName(), null);
+    session.labels += label.choice === "skip" ? 0 : 1;
+    session.seconds += Math.min(seconds, MAX_SECONDS_PER_LABEL);
+    fill(added);
+    show(readDraft(draftName()) ?? next);
+    await refresh();
+  });
+
+  function show(item, message = null) {
+    current = null;
+    content.renderedKey = null;
+    if (!item) return showNotice();
+
     const shownAt = performance.now();
-    const save = async (label) => {
-      if (isSaving) return;
-      isSaving = true;
-      try {
-        const seconds = (performance.now() - shownAt) / 1000;
-        const next = await request("/api/vote", { task: name, person: labeller(), seconds, ...label });
-        const numLabels = label.choice === "skip" ? 0 : 1;
-        task.done += item.is_repeat ? 0 : 1;
-        task.labels += numLabels;
-        session.labels += numLabels;
-        session.seconds += Math.min(seconds, MAX_SECONDS_PER_LABEL);
-        if (task.is_busy) task = await fetchTask(name);
-        show(next);
-      } finally {
-        isSaving = false;
-      }
-    };
-    current = { item, ...comparisonForm(item, save, { hasShortcuts: true, extraButtons: [undoButton] }) };
-    fill(content, current.node);
+    const onVote = (label) => save(item, label, (performance.now() - shownAt) / 1000);
+    const onType = (texts) => writeDraft(draftName(), texts.edited || texts.reason ? { ...item, ...texts } : null);
+    const keep = item.kind === "correction" && button("Keep this label", () => (writeDraft(draftName(), null), reload()));
+    current = { item, ...comparisonForm(item, onVote, { hasShortcuts: true, extraButtons: [button(withKey("u", "Undo"), undo), keep], onType }) };
+    showFromTop(content, message && element("p", { class: "small undone", role: "status" }, message), current.node);
+  }
+
+  function showNotice() {
+    const hasOthers = Boolean(round) && task.done < task.items;
+    const finished = round ? `You have labelled every comparison of ${round}.` : "You have labelled every comparison.";
+    const idle = task.items ? finished : `This task has no comparisons yet.${user.name ? "" : " Add some below."}`;
+    const message = task.is_busy && !hasOthers ? "The models are training or generating responses. New comparisons will appear here." : idle;
+    fillIfChanged(content, [message, hasOthers, task.done > 0], () => element("div", { class: "notice card" },
+      element("p", {}, message),
+      task.done > 0 && row(
+        user.name ? linkButton("Back to your tasks", "#/label") : linkButton("See the results", `${taskUrl(name)}/results`),
+        hasOthers && button("Label the other comparisons", () => chooseRound("")),
+        button(withKey("u", "Undo"), undo),
+      ),
+    ));
   }
 
   addEventListener("keydown", (event) => {
     if (isTyping(event)) return;
-    const choice = /^[1-4]$/.test(event.key) && event.key <= current?.item.answers.length ? event.key - 1 : SHORTCUTS[event.key];
+    const choice = /^[1-9]$/.test(event.key) && event.key <= current?.item.answers.length ? event.key - 1 : SHORTCUTS[event.key];
     if (event.key === "u") guarded(undo)(event);
     else if (current && choice !== undefined) guarded(() => current.vote(choice))(event);
   }, { signal });
-  await reload();
+
+  const refresh = await poll(() => taskPath(name), 2000, async (result, update) => {
+    task = result;
+    view.querySelector("h1").textContent = task.name;
+    showCounts();
+    fillIfChanged(activity, [task.job, task.awaited], () => activityCards(task, update));
+    if (current) return;
+
+    // Comparisons may have arrived. The one on the screen is never replaced.
+    const next = readDraft(draftName()) ?? (await request("/api/next", fields()));
+    if (!current) next ? show(next) : showNotice();
+  }, signal);
 }
 
 async function showAgreement(container, task) {
@@ -131,7 +187,7 @@ async function showAgreement(container, task) {
   fill(container,
     rows.length > 0 && table(["Labeller", "Labels", "Per hour", "Median seconds", "Chose the longest", "Same label on repeat"], rows),
     note(alpha.mean === null
-      ? "Agreement can be measured once two people have labelled the same comparisons."
+      ? alpha.n ? `Everyone gave the same label to all ${plural(alpha.n, "shared comparison")}, and nobody preferred a response.` : "Agreement can be measured once two people have labelled the same comparisons."
       : `Krippendorff's alpha is ${formatNumber(alpha.mean)}${interval} over ${plural(alpha.n, "comparison")}. A value of 1 is perfect agreement, and 0 is chance.`),
   );
 }

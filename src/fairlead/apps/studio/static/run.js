@@ -1,74 +1,65 @@
-// The page of one run, and the comparison of several runs.
-import { chartGrid, seriesColour, swatch } from "./charts.js";
-import { element, fill, formatDate, formatDuration, guarded, note, poll, query, request, row, section, table } from "./common.js";
-import { capitalise, describeProgress, runAction, runUrl, shortModelName, statusLabel, taskLink, verdictBadge } from "./runs.js";
-import { sampleBrowser } from "./samples.js";
+// The page of a run. A pipeline or a round has one page too, on which the person can look into each stage.
+import { alert, button, capitalise, command, element, fill, fillIfChanged, formatDate, formatDuration, linkButton, note, poll, query, request, row, runUrl, section, table } from "./common.js";
+import { dashboard } from "./dashboard.js";
+import { roundUrl } from "./label.js";
+import { chatUrl, describeKind, describeProgress, isActive, progressBar, runAction, shortModelName, statusLabel, taskLink, verdictBadge } from "./runs.js";
+import { responseTable, sampleBrowser } from "./samples.js";
+import { takeAwaySection } from "./takeaway.js";
 
-const REFRESH_MILLISECONDS = 3000;
-const MIN_POINTS_TO_SMOOTH = 30;
+export const REFRESH_MILLISECONDS = 3000;
+const paragraph = (text, attributes = {}) => Boolean(text) && element("p", attributes, text);
 
-// The main charts with a smoothing slider, and a section with all other metrics that is drawn only when it is open.
-function dashboard(signal) {
-  let data = null;
-  let isSliderMoved = false;
-  const [main, other] = [chartGrid(signal), chartGrid(signal)];
-  const slider = element("input", { type: "range", min: 0, max: 0.95, step: 0.05, value: 0 });
-  const toolbar = element("div", { class: "toolbar small" }, element("span", {}, "Hover for values. Drag to zoom, and double-click to reset."), element("label", {}, "Smoothing", slider));
-  const count = element("span", { class: "unit" });
-  const more = section(["All other metrics", count], other.grid, draw);
-
-  async function draw() {
-    await main.draw(data.charts.main, data.runs, slider.valueAsNumber);
-    if (more.open) await other.draw(data.charts.other, data.runs, slider.valueAsNumber);
-  }
-
-  function update(result) {
-    data = result;
-    const longest = Math.max(0, ...data.runs.flatMap((run) => Object.values(run.curves).map((points) => points.length)));
-    if (!isSliderMoved) slider.value = longest >= MIN_POINTS_TO_SMOOTH ? 0.6 : 0;
-    toolbar.hidden = !longest;
-    more.hidden = !data.charts.other.length;
-    count.textContent = data.charts.other.length;
-    return draw();
-  }
-
-  slider.addEventListener("input", guarded(() => ((isSliderMoved = true), draw())));
-  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", guarded(draw), { signal });
-  return { charts: [main.grid, toolbar], more, update };
-}
-
-function verdictCard(run) {
-  const { verdict } = run;
-  if (!verdict) {
-    const state = { running: "Training is in progress", finished: "This run has no verdict", failed: "Training failed" }[run.status];
-    const explanation = run.status === "finished" ? "To measure it, run fairlead evaluate." : "The verdict appears when the run finishes.";
-    return element("section", { class: `verdict card ${run.status === "failed" ? "bad" : "neutral"}` },
-      element("h2", {}, state ?? "Training has not finished"),
-      element("p", {}, run.result && `The latest ${run.result.replace(/ (\S+)$/, " is $1")}. `, run.status === "failed" ? "The log below has the details." : explanation),
-      (run.objective ?? []).map((line) => element("p", { class: "muted" }, line)),
-      run.status === "running" && Boolean(run.steps) && element("progress", { max: run.steps, value: run.step, "aria-label": "Progress" }),
-    );
-  }
-  return element("section", { class: `verdict card ${verdict.tone}` },
-    element("h2", {}, capitalise(verdict.result)),
-    element("p", {}, verdict.sentence, " ", element("span", { class: "muted" }, verdict.uncertainty)),
-    Boolean(verdict.selection) && element("p", {}, verdict.selection),
-    Boolean(verdict.cause) && element("p", {}, verdict.cause),
-    verdict.changes.length > 0 && element("ul", {}, verdict.changes.map((line) => element("li", {}, line))),
-    verdict.examples.length > 0 && table(["Prompt", "Before", "After"], verdict.examples.map(({ prompt, before, after }) => [prompt, before, after])),
-    [...verdict.others, ...verdict.checks].map((line) => element("p", { class: "muted" }, line)),
-    verdict.objective.map((line) => element("p", {}, line)),
-    verdict.warnings.map((warning) => element("p", {}, element("b", {}, "Warning: "), warning)),
-    Boolean(verdict.full_check) && element("p", {}, "To check the responses to all prompts: ", element("code", {}, verdict.full_check)),
-    Boolean(verdict.salvage) && element("p", {}, "To search the kept checkpoints and weaker updates: ", element("code", {}, verdict.salvage)),
-    verdict.result !== "improved" && Boolean(verdict.next) && element("p", {}, "Try next: ", element("code", {}, verdict.next)),
+function progressCard(run, shown) {
+  const states = { starting: "The run is starting", running: "Training is in progress", stopped: "The run was stopped", finished: "This run has no verdict", failed: "The run has failed" };
+  const explanations = {
+    stopped: "Resume continues it where it stopped.",
+    finished: "To judge it yourself, chat with its model.",
+    failed: run.error ? "" : "The log below has the details.",
+  };
+  const latest = shown?.status !== "finished" && shown?.result;
+  return element("section", { class: `verdict card ${run.status === "failed" ? "bad" : "neutral"}` },
+    element("h2", {}, states[run.status] ?? "Training has not finished"),
+    element("p", {}, latest && `The latest ${latest.replace(/ (\S+)$/, " is $1")}. `, explanations[run.status] ?? "The verdict appears when the run finishes."),
+    (shown?.objective ?? []).map((line) => paragraph(line, { class: "muted" })),
+    progressBar(run),
   );
 }
 
-// Links to the other runs of a pipeline. The pipeline's own name stands for its result.
-function stageLinks(run) {
-  const link = (name) => element("a", { href: runUrl(name), "aria-current": name === run.name && "page" }, name.split("/").slice(1).join("/") || "result");
-  return run.stages.length > 1 && element("nav", { class: "stages", "aria-label": "Stages" }, "Stages:", run.stages.map(link));
+// `offer` returns the button for a piece of advice, or nothing if only a command can follow it.
+function verdictCard(verdict, offer, title = capitalise(verdict.result)) {
+  const damaged = verdict.tone === "good" ? [] : verdict.examples.filter(({ before, after }) => before !== after);
+  const details = [...verdict.others, ...verdict.checks, ...verdict.objective].filter((line) => line !== verdict.votes);
+  const buttons = ["next", "limit", "salvage", "full_check"].map(offer).filter(Boolean);
+  const isCommandLeft = verdict.result !== "improved" && verdict.next && !offer("next") && !verdict.next.startsWith("fairlead chat");
+  return element("section", { class: `verdict card ${verdict.tone}` },
+    element("h2", {}, title),
+    element("p", {}, verdict.sentence, " ", element("span", { class: "muted" }, verdict.uncertainty)),
+    [verdict.votes, verdict.selection, verdict.cause].map((text) => paragraph(text)),
+    verdict.changes.length > 0 && element("ul", {}, verdict.changes.map((line) => element("li", {}, line))),
+    damaged.length > 0 && table(["Prompt", "Before", "After"], damaged.map(({ prompt, before, after }) => [prompt, before, after])),
+    verdict.warnings.map((warning) => element("p", {}, element("b", {}, "Warning: "), warning)),
+    Boolean(isCommandLeft) && element("p", {}, "Try next: ", element("code", {}, verdict.next)),
+    Boolean(isCommandLeft) && verdict.next.startsWith("fairlead train") && row(linkButton("Start a run with other inputs", "#/new")),
+    details.length > 0 && element("details", { class: "inner" }, element("summary", {}, "What was measured and checked"), details.map((line) => paragraph(line, { class: "muted" }))),
+    buttons.map((each) => row(each)),
+  );
+}
+
+function stageTable(run, shown) {
+  if (!run.stages?.length) return null;
+  const rows = run.stages.map((stage) => [
+    stage.run ? element("a", { href: runUrl(stage.run.name), "aria-current": stage.run.name === shown?.name && "page" }, stage.name) : stage.name,
+    [statusLabel(stage), " ", element("span", { class: "muted" }, stage.run && describeProgress(stage.run))],
+    stage.note ? capitalise(stage.note) : [verdictBadge(stage.run?.verdict), " ", stage.run?.result],
+  ]);
+  const trained = run.stages.filter((stage) => stage.run).map((stage) => stage.run.name);
+  const charted = shown?.name === run.name ? run.model_stage : shown?.name.slice(run.name.length + 1);
+  const isInStage = shown && run.opens === run.name && shown.name !== run.name;
+  return [
+    element("h2", {}, "Stages"),
+    table(["Stage", "Status", "Result"], rows, "stages"),
+    row(isInStage && linkButton("Back to the result", runUrl(run.name)), trained.length > 1 && linkButton("Compare the stages", `#/compare?${query({ name: trained })}`), charted && note(`The charts are those of ${charted}.`)),
+  ];
 }
 
 function evaluationSection({ evaluation }) {
@@ -79,23 +70,16 @@ function evaluationSection({ evaluation }) {
 }
 
 // One line per cause of alarm with its steps. It opens to show the latest message, evidence, fix and troubleshooting entry.
-function alarmList(run) {
+function alarmList(run, offer) {
   return [...Map.groupBy(run.alarm_events, ({ title }) => title)].map(([title, events]) => {
     const steps = `step${events.length > 1 ? "s" : ""} ${events.map(({ step }) => step).join(", ")}`;
     const { message, evidence, fix, help } = events.at(-1);
     const details = [element("p", {}, capitalise(message))];
     if (evidence.length) details.push(element("ul", {}, ...evidence.map((line) => element("li", {}, line))));
-    if (fix) details.push(element("p", {}, "To fix it, start a new run with:"), element("pre", { class: "command" }, fix));
+    if (fix) details.push(element("p", {}, "To fix it, start a new run with:"), command(fix), row(offer(`alarm ${title}`)?.[0]));
     if (help) details.push(element("p", {}, "See ", element("code", {}, help), "."));
     return element("details", { class: "alert" }, element("summary", {}, "Alarm ", element("b", {}, title), ` at ${steps}`), ...details);
   });
-}
-
-// Replaces an element's children only if `value` changed, so that a refresh does not close or reset anything in it.
-function fillIfChanged(node, value, build) {
-  const key = JSON.stringify(value);
-  if (node.renderedKey !== key) fill(node, build());
-  node.renderedKey = key;
 }
 
 function logViewer(name) {
@@ -103,7 +87,7 @@ function logViewer(name) {
   async function refresh() {
     const { text } = await request(`/api/run/log?${query({ name })}`);
     const isAtEnd = output.scrollTop + output.clientHeight >= output.scrollHeight - 8;
-    output.textContent = text || "This run has no train.log. Earlier versions of Fairlead did not write one.";
+    output.textContent = text || "This run has no train.log.";
     if (isAtEnd) output.scrollTop = output.scrollHeight;
   }
   return { node: section("Log", output, refresh), refresh };
@@ -120,46 +104,90 @@ function settingsViewer() {
   return { node: section("Settings", [row(filter), rows]), update: (value) => ((settings = value), render()) };
 }
 
-const voteLink = (name) => element("a", { class: "button", href: `#/vote/${encodeURIComponent(name)}` }, "Vote blindly");
-const reportLink = (names) => element("a", { class: "button", href: `/report?${query({ name: names })}` }, "Full report");
+export const reportLink = (names) => linkButton("Full report", `/report?${query({ name: names })}`);
+
+// The charts, samples, settings and log of the run itself or of one stage.
+function detailViewer(name, signal) {
+  const [board, samples, settings, log] = [dashboard(signal), sampleBrowser(name), settingsViewer(), logViewer(name)];
+  const [alarms, evaluation] = [element("div"), element("div")];
+  async function update({ shown, charts, advice }, offer) {
+    fillIfChanged(alarms, [shown.alarm_events, advice], () => alarmList(shown, offer));
+    fillIfChanged(evaluation, shown.evaluation, () => evaluationSection(shown));
+    settings.update(shown.settings);
+    await Promise.all([board.update({ runs: [shown], charts }), ...[samples, log].map((part) => part.node.open && part.refresh())]);
+  }
+  return { name, update, nodes: [alarms, board.charts, evaluation, samples.node, board.more, settings.node, log.node] };
+}
 
 export async function showRun(view, name, signal) {
-  const [facts, actions, verdict, alarms] = [element("p", { class: "facts" }), row(), element("div"), element("div")];
-  const [stages, evaluation] = [element("div"), element("div")];
-  const [board, samples, settings, log] = [dashboard(signal), sampleBrowser(name), settingsViewer(), logViewer(name)];
-  const header = element("div", { class: "page-header" }, element("div", {}, element("h1", {}, name), facts), actions);
-  await poll(`/api/dashboard?${query({ name })}`, REFRESH_MILLISECONDS, async (data) => {
-    const [run] = data.runs;
-    // The card of a damaged run has examples of its own.
-    if (!header.isConnected) samples.node.open = Boolean(run.verdict) && !run.verdict.examples.length;
-    if (!header.isConnected) fill(view, header, stages, verdict, alarms, board.charts, evaluation, samples.node, board.more, settings.node, log.node);
-    const details = [run.algorithm.toUpperCase(), shortModelName(run), describeProgress(run), run.status !== "running" && run.seconds && formatDuration(run.seconds), formatDate(run.created), taskLink(run)];
-    fill(facts, statusLabel(run), details.filter(Boolean).map((text) => element("span", {}, text)));
-    fillIfChanged(actions, [run.status, run.model, run.offers_votes], () => [run.offers_votes && voteLink(name), runAction(run), reportLink([name])]);
-    fillIfChanged(stages, run.stages, () => stageLinks(run));
-    fillIfChanged(evaluation, run.evaluation, () => evaluationSection(run));
-    fill(verdict, verdictCard(run));
-    fillIfChanged(alarms, run.alarm_events, () => alarmList(run));
-    settings.update(run.settings);
-    await Promise.all([board.update(data), ...[samples, log].map((part) => part.node.open && part.refresh())]);
+  const [title, facts, actions] = [element("h1"), element("p", { class: "facts" }), row()];
+  const [error, verdict, examples, takeAway, stages, stageVerdict, details] = Array.from({ length: 7 }, () => element("div"));
+  const header = element("div", { class: "page-header" }, element("div", {}, title, facts), actions);
+  let viewer = null;
+
+  await poll(`/api/run?${query({ name })}`, REFRESH_MILLISECONDS, async (data, reload) => {
+    const { run, shown, advice } = data;
+    const isWhole = shown?.name === run.name || (run.status === "finished" && shown?.name === run.opens);
+    const offer = (key) => advice[key] && !isActive(run) && adviceButton(advice[key], shown.name, key, reload);
+    // The responses follow the verdict that is about them.
+    fillIfChanged(view, isWhole, () => [header, error, verdict, isWhole && examples, takeAway, stages, stageVerdict, !isWhole && examples, details]);
+
+    title.textContent = run.name;
+    const kind = run.stages ? capitalise(describeKind(run)) : run.algorithm.toUpperCase();
+    const parts = [kind, shortModelName(run), describeProgress(run), !isActive(run) && run.seconds && formatDuration(run.seconds), formatDate(run.created), taskLink(run)];
+    fill(facts, statusLabel(run), parts.filter(Boolean).map((text) => element("span", {}, text)));
+    fillIfChanged(actions, [run.status, run.model, run.offers_votes, shown?.name, shown?.model], () => [
+      run.is_round && run.status === "finished"
+        ? linkButton("Vote on its comparisons", roundUrl(run.task, run.name), { class: "button main" })
+        : run.offers_votes && linkButton("Vote blindly", `#/vote/${encodeURIComponent(run.name)}`),
+      runAction(run, reload) || (shown?.model === "policy" && linkButton("Chat", chatUrl(shown.name))),
+      shown && reportLink([run.opens ?? shown.name]),
+    ]);
+    fillIfChanged(error, [run.error, run.is_stored, isActive(run)], () => errorNotice(run, reload));
+
+    const hasVerdict = run.verdict && !isActive(run);
+    fillIfChanged(verdict, hasVerdict ? [run.verdict, isWhole && advice] : [run, shown?.result], () => (hasVerdict ? verdictCard(run.verdict, isWhole ? offer : () => null) : progressCard(run, shown)));
+    fillIfChanged(examples, [data.examples, shown?.name], () => data.examples.length > 0 && [
+      element("h2", {}, shown.name === run.name ? "Before and after" : `Before and after the stage ${shown.name.slice(run.name.length + 1)}`),
+      responseTable(["Before", "After"], data.examples),
+    ]);
+    // Only a pipeline without a result of its own offers the model of a stage.
+    const saved = !isActive(run) && (run.model ? run : run.status === "finished" && shown?.model && shown);
+    fillIfChanged(takeAway, saved?.name, () => saved && takeAwaySection(saved.name, saved === run ? "Take the model away" : `Take the model of ${saved.name} away`, signal));
+    fillIfChanged(stages, [run.stages, shown?.name], () => stageTable(run, shown));
+    fillIfChanged(stageVerdict, !isWhole && [shown?.name, shown?.verdict, advice, isActive(run)], () =>
+      !isWhole && shown?.verdict && verdictCard(shown.verdict, offer, `The stage ${shown.name.slice(run.name.length + 1)} alone: ${shown.verdict.result}`));
+
+    if (viewer?.name !== (shown?.name ?? null)) {
+      const log = logViewer(run.name);
+      viewer = shown ? detailViewer(shown.name, signal) : { name: null, nodes: [log.node], update: () => log.node.open && log.refresh() };
+      fill(details, viewer.nodes);
+    }
+    await viewer.update(data, offer);
   }, signal);
 }
 
-export async function showComparison(view, names, signal) {
-  const [board, results, differences] = [dashboard(signal), element("div"), element("div")];
-  const header = element("div", { class: "page-header" }, element("h1", {}, `Comparison of ${names.length} runs`), row(reportLink(names)));
-  await poll(`/api/dashboard?${query({ name: names })}`, REFRESH_MILLISECONDS, async (data) => {
-    const { runs } = data;
-    if (!header.isConnected) fill(view, header, results, board.charts, section("Settings that differ", differences), board.more);
-    fill(results, table(["Run", "Model", "Verdict", "Result"], runs.map((run, index) => [
-      [swatch(seriesColour(index)), element("a", { href: runUrl(run.name) }, run.name)],
-      shortModelName(run),
-      verdictBadge(run.verdict) ?? statusLabel(run),
-      run.result,
-    ])));
-    const keys = [...new Set(runs.flatMap((run) => Object.keys(run.settings)))];
-    const differing = keys.map((key) => [key, ...runs.map((run) => run.settings[key] ?? "–")]).filter(([, ...values]) => new Set(values).size > 1);
-    fillIfChanged(differences, differing, () => (differing.length ? table(["Setting", ...names], differing, "pairs differences") : note("The settings are identical.")));
-    await board.update(data);
-  }, signal);
+function adviceButton({ title, changes }, name, key, refresh) {
+  const start = button(title, async () => {
+    const started = await request("/api/run/advice", { name, key });
+    if (location.hash === runUrl(started.name)) await refresh();
+    else location.hash = runUrl(started.name);
+  });
+  return [start, changes.length > 0 && note("with ", element("code", {}, changes.join(" ")))];
+}
+
+function errorNotice(run, refresh) {
+  const dismiss = async () => {
+    await request("/api/run/dismiss", { name: run.name });
+    if (run.is_stored) await refresh();
+    else location.hash = "#/runs";
+  };
+  const isRemovable = !run.is_stored && !isActive(run);
+  return [
+    Boolean(run.error) && alert(run.error),
+    (isRemovable || Boolean(run.error)) && row(
+      !run.task && run.status === "failed" && linkButton("Change the form and start again", "#/new"),
+      button(isRemovable ? "Remove from the list" : "Dismiss", dismiss),
+    ),
+  ];
 }

@@ -1,5 +1,5 @@
 // The list of runs, with sorting, a filter and the selection of runs to compare.
-import { badge, button, element, fill, formatDate, formatDuration, note, plural, poll, query, request, row, select, taskUrl } from "./common.js";
+import { alert, badge, button, capitalise, element, fill, fillIfChanged, formatDate, formatDuration, linkButton, note, plural, poll, query, request, row, runUrl, select, taskUrl } from "./common.js";
 
 const VERDICT_ORDER = ["worse", "damaged", "over-optimised", "no measurable change", "too little held-out data to tell", "reward rose", "specialised", "improved"];
 const COLUMNS = {
@@ -15,8 +15,9 @@ const listState = { column: "created", direction: -1, filter: "" }; // Kept when
 const GROUP_UNITS = { pipeline: "stage", sweep: "trial" }; // These entries stand for several runs.
 
 export const taskLink = (run) => run.task && element("a", { href: taskUrl(run.task) }, `labels of ${run.task}`);
-export const runUrl = (name) => `#/runs/${name.split("/").map(encodeURIComponent).join("/")}`;
-export const capitalise = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const chatUrl = (...models) => `#/chat?${query({ model: models })}`;
+export const isActive = (run) => ["starting", "running"].includes(run.status);
+export const describeKind = (run) => (run.is_round ? "round" : run.algorithm);
 export const verdictBadge = (verdict) => verdict && badge(capitalise(verdict.result), verdict.tone);
 export const statusLabel = (run) => element("span", { class: `state ${run.status}` }, capitalise(run.status));
 
@@ -29,27 +30,49 @@ export function shortModelName(run) {
 export function describeProgress(run) {
   const unit = GROUP_UNITS[run.algorithm] ?? "step";
   if (run.status === "finished" || !run.steps) return run.step ? plural(run.step, unit) : "";
+  if (run.stage) {
+    const stage = run.stages.find(({ name }) => name === run.stage).run;
+    return [`stage ${run.step + 1} of ${run.steps}: ${run.stage}`, stage && describeProgress(stage)].filter(Boolean).join(", ");
+  }
+  if (run.status === "running" && run.step >= run.steps) return unit === "trial" ? "" : "checking the responses";
   const secondsLeft = run.status === "running" && run.step && run.seconds ? (run.seconds / run.step) * (run.steps - run.step) : 0;
-  return `${run.step} of ${plural(run.steps, unit)}${run.stage ? `: ${run.stage}` : ""}${secondsLeft ? `, ${formatDuration(secondsLeft)} left` : ""}`;
+  return `${run.step} of ${plural(run.steps, unit)}${secondsLeft ? `, ${formatDuration(secondsLeft)} left` : ""}`;
 }
 
-export function runAction(run) {
-  const command = (label, pending, path) =>
-    button(label, async ({ currentTarget }) => {
-      await request(path, { name: run.name });
-      currentTarget.textContent = pending;
-      currentTarget.disabled = true;
-    });
-  if (run.algorithm === "sweep") return false;
-  if (run.status === "running") return command("Stop", "Stopping…", "/api/run/stop");
-  if (run.status !== "finished" && (run.step || run.opens)) return command("Resume", "Resuming…", "/api/run/resume");
-  return run.model === "policy" && element("a", { class: "button", href: `#/chat?${encodeURIComponent(run.name)}` }, "Chat");
+export function progressBar(run) {
+  const stage = run.stages?.find(({ name }) => name === run.stage)?.run;
+  const value = run.step + (stage?.steps ? stage.step / stage.steps : 0);
+  return run.status === "running" && Boolean(run.steps) && element("progress", { max: run.steps, value, "aria-label": "Progress" });
 }
+
+// The one thing that can be done with a run next. `refresh` shows its new state.
+export function runAction(run, refresh) {
+  const send = (verb) => request(`/api/run/${verb}`, { name: run.name });
+  if (run.algorithm === "sweep") return false;
+  if (isActive(run)) {
+    return button("Stop", async ({ currentTarget }) => {
+      await send("stop");
+      Object.assign(currentTarget, { textContent: "Stopping…", disabled: true }); // The run first saves a checkpoint.
+      await refresh();
+    });
+  }
+  if (run.status !== "finished") return button("Resume", () => send("resume").then(refresh));
+  return run.model === "policy" && linkButton("Chat", chatUrl(run.name));
+}
+
+// An unfinished run in a few lines, for the pages of its task.
+export const runCard = (run, refresh) =>
+  element("section", { class: "activity card" },
+    row(element("a", { href: runUrl(run.name) }, run.name), statusLabel(run), element("span", { class: "small wide" }, describeProgress(run)), runAction(run, refresh)),
+    progressBar(run),
+    Boolean(run.error) && alert(run.error),
+  );
 
 export async function showRuns(view, signal) {
   let runs = [];
   const selected = new Set();
-  const [intro, failures, head, body] = [note(), element("div"), element("tr"), element("tbody")];
+  const [intro, head, body] = [note(), element("tr"), element("tbody")];
+  const rows = new Map(); // A refresh updates each row in place, so that it keeps the keyboard focus.
   const compare = button("Compare selected", () => (location.hash = `#/compare?${query({ name: [...selected] })}`), { disabled: true });
   const filter = element("input", { type: "search", class: "wide", value: listState.filter, placeholder: "Filter by name, algorithm, model or result", "aria-label": "Filter" });
   filter.addEventListener("input", () => {
@@ -60,7 +83,9 @@ export async function showRuns(view, signal) {
   const sortMenu = select(sortOptions, { class: "narrow-only", "aria-label": "Sort", onchange: () => sortBy(sortMenu.value) });
   const list = element("div", {}, row(filter, sortMenu, compare), element("table", { class: "runs" }, element("thead", {}, head), body));
   const newRun = element("a", { class: "button main", href: "#/new" }, "New run");
-  fill(view, element("div", { class: "page-header" }, element("h1", {}, "Runs"), row(newRun)), intro, failures, list);
+  fill(view, element("div", { class: "page-header" }, element("h1", {}, "Runs"), row(newRun)), intro, list);
+
+  fill(head, Object.entries(COLUMNS).map(([name, { title }]) => element("th", { scope: "col" }, button(title, () => sortBy(name)))), element("td"));
 
   function sortBy(column) {
     listState.direction = column === listState.column ? -listState.direction : DESCENDING_FIRST.includes(column) ? -1 : 1;
@@ -77,49 +102,60 @@ export async function showRuns(view, signal) {
     const { column, direction } = listState;
     const words = listState.filter.toLowerCase().split(/\s+/);
     const matches = (run) => {
-      const text = [run.name, run.algorithm, shortModelName(run), run.status, run.verdict?.result, run.result].join(" ").toLowerCase();
+      const text = [run.name, describeKind(run), shortModelName(run), run.status, run.verdict?.result, run.result].join(" ").toLowerCase();
       return words.every((word) => text.includes(word));
     };
     const order = (a, b) => (typeof a === "number" ? a - b : a.localeCompare(b, "en", { numeric: true }));
     const byColumn = (a, b) => direction * order(COLUMNS[column].key(a), COLUMNS[column].key(b));
-    // The stages of a pipeline and the trials of a sweep follow its own row.
+    // The trials of a sweep follow its own row.
     const groups = runs.filter((run) => run.algorithm in GROUP_UNITS);
     const groupOf = (run) => groups.find((group) => run.name.startsWith(`${group.name}/`)) ?? run;
     const byGroup = (a, b) => byColumn(groupOf(a), groupOf(b)) || order(groupOf(a).name, groupOf(b).name);
     const shown = runs.filter(matches).sort((a, b) => byGroup(a, b) || groups.includes(b) - groups.includes(a) || byColumn(a, b));
-    const header = ([name, { title }]) =>
-      element("th", { scope: "col", "aria-sort": name === column && (direction > 0 ? "ascending" : "descending") }, button(title, () => sortBy(name)));
     sortMenu.value = column;
-    fill(head, Object.entries(COLUMNS).map(header), element("td"));
-    fill(body, shown.map((run) => runRow(run, runs, selected.has(run.name), () => toggle(run.name))));
+    Object.keys(COLUMNS).forEach((name, index) => (head.children[index].ariaSort = name === column ? (direction > 0 ? "ascending" : "descending") : null));
+
+    const focused = document.activeElement;
+    const nodes = shown.map((run) => {
+      if (!rows.has(run.name)) rows.set(run.name, runRow(() => toggle(run.name), () => refresh()));
+      return rows.get(run.name)(run, runs, selected.has(run.name));
+    });
+    if (nodes.length !== body.children.length || nodes.some((node, index) => node !== body.children[index])) {
+      fill(body, nodes);
+      focused?.focus({ preventScroll: true });
+    }
     if (!shown.length) fill(body, element("tr", {}, element("td", { colspan: 6 }, note("No run matches the filter."))));
   }
 
-  await poll("/api/runs", 2000, (result) => {
-    runs = result.runs;
+  const refresh = await poll("/api/runs", 2000, (result) => {
+    runs = result.runs.filter((run) => !run.is_stage); // The stages of a run are on its page.
     list.hidden = !runs.length;
     const example = element("code", {}, "fairlead align model.path=MODEL data.path=FILE");
     const link = element("a", { href: "#/label" }, "label some responses");
-    fill(intro, runs.length ? [`${plural(runs.length, "run")} in the folder `, element("code", {}, result.folder)] : [`There are no runs in ${result.folder} yet. Start one with "New run" or with `, example, ", or ", link, " and train on them."]);
-    fill(failures, Object.entries(result.failed).map(([name, message]) => element("p", { class: "alert" }, element("b", {}, name), ` failed: ${message}`)));
+    fillIfChanged(intro, runs.length, () => (runs.length
+      ? [`${plural(runs.length, "run")} in the folder `, element("code", {}, result.folder)]
+      : [`There are no runs in ${result.folder} yet. Start one with "New run" or with `, example, ", or ", link, " and train on them."]));
     render();
   }, signal);
 }
 
-function runRow(run, runs, isSelected, onchange) {
-  const hasPage = !(run.algorithm in GROUP_UNITS) && run.status !== "starting";
-  const isComparable = hasPage || run.opens === run.name; // A pipeline with a result is a run of its own.
-  const checkbox = element("input", { type: "checkbox", checked: isSelected, disabled: !isComparable, "aria-label": `Select ${run.name}`, onchange });
-  const members = runs.filter((each) => each.name.startsWith(`${run.name}/`) && each.status !== "starting").map((each) => each.name);
-  const href = hasPage || run.opens ? runUrl(run.opens ?? run.name) : members.length > 0 && `#/compare?${query({ name: members })}`;
-  const name = element("div", {}, href ? element("a", { href }, run.name) : run.name, note(run.algorithm, run.task && " on the ", taskLink(run)));
-  const progress = run.status === "running" && Boolean(run.steps) && element("progress", { max: run.steps, value: run.step, "aria-label": "Progress" });
-  return element("tr", {},
-    element("th", { scope: "row" }, element("div", { class: "run-name" }, checkbox, name)),
-    element("td", { class: "model", title: run.base_model }, shortModelName(run)),
-    element("td", { class: "date" }, formatDate(run.created)),
-    element("td", {}, statusLabel(run), note(describeProgress(run)), progress),
-    element("td", {}, verdictBadge(run.verdict), note(run.result)),
-    element("td", { class: "action" }, runAction(run)),
-  );
+// Returns a function that updates one row of the list, and returns it.
+function runRow(onchange, refresh) {
+  const [name, model, date, status, result, action] = [element("div"), ...["model", "date", null, null, "action"].map((kind) => element("td", { class: kind }))];
+  const checkbox = element("input", { type: "checkbox", onchange });
+  const node = element("tr", {}, element("th", { scope: "row" }, element("div", { class: "run-name" }, checkbox, name)), model, date, status, result, action);
+
+  return (run, runs, isSelected) => {
+    const isComparable = run.algorithm in GROUP_UNITS ? run.opens === run.name : run.is_stored; // A pipeline needs its result.
+    Object.assign(checkbox, { checked: isSelected, disabled: !isComparable && !isSelected, ariaLabel: `Select ${run.name}` });
+    const trials = runs.filter((each) => each.name.startsWith(`${run.name}/`)).map((each) => each.name);
+    const href = run.algorithm !== "sweep" ? runUrl(run.name) : trials.length > 0 && `#/compare?${query({ name: trials })}`;
+    fillIfChanged(name, [href, run.task, run.algorithm], () => [href ? element("a", { href }, run.name) : run.name, note(describeKind(run), run.task && " on the ", taskLink(run))]);
+    Object.assign(model, { textContent: shortModelName(run), title: run.base_model ?? "" });
+    date.textContent = formatDate(run.created);
+    fill(status, statusLabel(run), note(describeProgress(run)), progressBar(run));
+    fill(result, verdictBadge(run.verdict), note(run.error?.split("\n")[0] ?? run.result));
+    fillIfChanged(action, [run.status, run.model], () => runAction(run, refresh));
+    return node;
+  };
 }

@@ -90,6 +90,22 @@ export function sampleBrowser(name) {
   return { node: section("Samples", [controls, list], refresh), refresh };
 }
 
+// Each prompt with one response under each of the `titles`. It shows a few prompts at first.
+export function responseTable(titles, rows, numFirst = 3) {
+  const nodes = rows.map(({ prompt, images, responses }) =>
+    element("div", { class: "example", tabindex: 0, title: "Click to read all of it" },
+      element("div", {}, element("p", { class: "who" }, "Prompt"), promptImages(images), plainText(prompt)),
+      responses.map((response, index) => responseCell(titles[index], response)),
+    ),
+  );
+  const list = element("div", {}, nodes.slice(0, numFirst));
+  const more = row(button("Show more prompts", () => {
+    list.append(...nodes.slice(numFirst));
+    more.remove();
+  }));
+  return [list, nodes.length > numFirst && more];
+}
+
 const responseCell = (title, { response, score, finished }) =>
   element("div", {},
     element("p", { class: "who" }, title, score !== null && badge(`score ${formatNumber(score)}`), !finished && badge("truncated")),

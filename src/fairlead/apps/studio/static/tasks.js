@@ -1,14 +1,15 @@
 // The list of labelling tasks, and the forms that create a task, order it, export it and train on it.
-import { button, element, field, fill, formValues, guarded, labeller, note, plural, query, request, row, section, select, send, table, taskUrl, user } from "./common.js";
+import { alert, button, command, element, field, fill, form, formValues, labeller, linkButton, note, plural, query, request, row, runUrl, section, select, table, taskUrl, user, writeDraft } from "./common.js";
+import { TASK_ROLES, filePicker } from "./files.js";
 
 export async function showTasks(view) {
   const tasks = await request(`/api/tasks?${query({ person: labeller() })}`);
   const deleted = user.name ? [] : await request("/api/tasks?deleted");
   const rows = tasks.map((task) => [element("a", { href: taskUrl(task.name) }, task.name), `${task.done} of ${task.items}`, task.labels, task.people]);
   fill(view,
-    element("h1", {}, "Label"),
+    element("h1", {}, user.name ? "Your tasks" : "Label"),
     note(user.name ? "Choose the better response in each comparison." : "Choose the better response in each comparison, and train a model on your choices."),
-    rows.length > 0 && table(["Task", "Done by you", "Labels", "Labellers"], rows),
+    rows.length > 0 ? table(["Task", "Done by you", "Labels", "Labellers"], rows) : user.name && note("There are no tasks yet."),
     !user.name && [element("h2", {}, "New task"), taskForm(), accountsSection()],
     deleted.length > 0 && section("Deleted tasks", deleted.map(({ name, labels }) => row(
       element("b", {}, name), plural(labels, "label"), button("Restore", () => request("/api/task/restore", { task: name }).then(() => showTasks(view))),
@@ -22,17 +23,15 @@ export function renameSection(task) {
     await request("/api/task/delete", { task });
     location.hash = "#/label";
   };
-  const form = element("form", {},
+  const rename = async ({ name }) => {
+    await request("/api/task/rename", { task, name });
+    location.hash = taskUrl(name.trim());
+  };
+  return section("Rename or delete", form(rename, [
     field("name", "New name", { required: true, value: task }),
     row(element("button", {}, "Rename"), button("Delete this task", remove)),
     note("Neither loses a label, and the task's runs can still be resumed."),
-  );
-  form.addEventListener("submit", guarded(async () => {
-    const name = formValues(form).name.trim();
-    await request("/api/task/rename", { task, name });
-    location.hash = taskUrl(name);
-  }));
-  return section("Rename or delete", form);
+  ]));
 }
 
 // Joins form fields into KEY=VALUE settings. Empty fields are left out, and free-form settings come last and win.
@@ -47,99 +46,95 @@ export function modelSuggestions(id, accepts) {
   return list;
 }
 
-export async function upload(file) {
-  const limit = user.uploads.max_bytes;
-  if (file.size > limit) {
-    throw new Error(`${file.name} is larger than the upload limit of ${limit / 1e6} MB. Copy it to the machine that runs the studio and enter its path instead.`);
-  }
-  const response = await send(`/api/upload?${query({ name: file.name })}`, { method: "POST", body: file });
-  return (await response.json()).file;
-}
-
-// The form for a new task or, if `task` is set, for adding comparisons to that task.
+// The form for a new task or, if `task` is set, for adding comparisons to that task. `onAdded` receives an account of the rows.
 export function taskForm(task, onAdded) {
-  const generation = element("div", { class: "fields", hidden: true },
+  const draft = `task ${task ?? ""}`;
+  const account = element("div", { class: "account", role: "status" });
+  const picker = filePicker(TASK_ROLES, draft, () => check());
+  const generation = element("div", { class: "fields" },
     field("limit", "Number of prompts", { type: "number", min: 1, value: 100 }),
     field("max_new_tokens", "Max new tokens", { type: "number", min: 1, value: 256 }),
     field("temperature", "Temperature", { type: "number", min: 0, step: "any", value: 0.7 }),
     field("settings", "Other settings (optional)", { placeholder: "top_p=0.9" }),
   );
-  const submit = element("button", { class: "main" }, task ? "Add" : "Create task");
-  const form = element("form", {},
+  const listModels = () => [node.elements.model.value, node.elements.other.value].filter((name) => name.trim());
+  let latestCheck = 0;
+
+  // Says what will become of the rows and columns before anything is added.
+  async function check() {
+    const number = ++latestCheck;
+    const ask = async (data) => (data.file ? (await request("/api/task/check", { task, ...data, has_models: listModels().length > 0 })).account : []);
+    const lines = await picker.submit(ask).then((texts) => texts.map((text) => note(text)), (error) => alert(error.message));
+    if (number === latestCheck) fill(account, lines);
+  }
+
+  const submit = ({ name, guidelines, limit, max_new_tokens, temperature, settings: extra }) => picker.submit(async (data) => {
+    const settings = joinSettings({ "data.limit": limit, max_new_tokens, temperature }, extra);
+    const result = await request(task ? "/api/task/add" : "/api/tasks", { task, name, guidelines, models: listModels(), settings, ...data });
+    picker.reset();
+    if (task) return onAdded(result.account);
+    writeDraft(draft, null);
+    writeDraft(`account ${name.trim()}`, result.account);
+    location.hash = taskUrl(name.trim());
+  }, { isRequired: Boolean(task) });
+
+  const node = form(submit, [
     !task && field("name", "Name", { required: true, placeholder: "helpfulness" }),
+    picker.node,
+    account,
+    note("The file can have prompts with two or more responses, or only prompts if models should generate the responses."),
     element("div", { class: "fields" },
-      field("upload", "Upload a file", { type: "file", accept: user.uploads.suffixes.join(",") }),
-      field("file", "Or enter a path on the studio's machine", { placeholder: "pairs.jsonl" }),
+      field("model", "Model that generates the responses (optional)", { list: "policies", placeholder: "A run name, path or Hub ID" }),
+      field("other", "Second model (optional)", { list: "policies" }),
     ),
-    note("Use the columns ", element("code", {}, "prompt, response_a, response_b"), ", or only ", element("code", {}, "prompt"), " if models should generate the responses. Preference pairs and rankings work too."),
-    field("models", "Models that generate the responses (optional)", { list: "policies", placeholder: "A run name, path or Hub ID, or two separated by a comma" }),
     modelSuggestions("policies", (run) => run.model === "policy"),
     generation,
     !task && field("guidelines", "Guidelines for labellers (optional)", { rows: 2, placeholder: "Prefer the correct response. If both are correct, prefer the shorter one." }),
-    row(submit),
-  );
-  form.elements.models.addEventListener("input", ({ target }) => (generation.hidden = !target.value.trim()));
-  form.addEventListener("submit", guarded(async () => {
-    const { name = task, upload: picked, file: path, models, guidelines, limit, max_new_tokens, temperature, settings: extra } = formValues(form);
-    if (picked.name && path) throw new Error("Either upload a file or enter a path, but not both.");
-    if (task && !picked.name && !path) throw new Error("Upload a file or enter its path.");
-    submit.disabled = true;
-    try {
-      const file = picked.name ? await upload(picked) : path;
-      const settings = joinSettings({ "data.limit": limit, max_new_tokens, temperature }, extra);
-      const result = await request("/api/tasks", { name, file, models, guidelines, settings });
-      if (file && !result.new && !result.is_busy) {
-        throw new Error(`Nothing was added from ${picked.name || path}: its ${plural(result.old, "row")} are already in the task or lack two different responses.`);
-      }
-    } finally {
-      submit.disabled = false;
-    }
-    if (task) await onAdded();
-    else location.hash = taskUrl(name.trim());
-  }));
-  return form;
+    row(element("button", { class: "main" }, task ? "Add" : "Create task")),
+  ], { draft });
+
+  generation.hidden = !listModels().length;
+  node.addEventListener("input", () => {
+    if (generation.hidden === !listModels().length) return;
+    generation.hidden = !generation.hidden;
+    check();
+  });
+  return node;
 }
 
 function accountsSection() {
   const accounts = element("div");
-  const change = async (body) => show(await request("/api/people", body));
-  const show = (names) => fill(accounts, names.map((name) => row(element("b", {}, name), button("Remove", () => change({ name })))));
-  const form = element("form", { onsubmit: guarded(() => change(formValues(form)).then(() => form.reset())) },
+  const change = async (path, body) => show(await request(path, body));
+  const changePassword = (name) => {
+    const password = prompt(`Enter a new password for ${name}, who is then signed out.`);
+    return password !== null && change("/api/people/password", { name, password });
+  };
+  const remove = (name) => confirm(`Remove ${name}? They are signed out, and their labels are kept.`) && change("/api/people/remove", { name });
+  const show = (names) => fill(accounts, names.map((name) => row(element("b", {}, name), button("Change password", () => changePassword(name)), button("Remove", () => remove(name)))));
+  const node = form((values) => change("/api/people", values).then(() => node.reset()), [
     note("Start the studio with ", element("code", {}, "--host 0.0.0.0"), " and give labellers its URL without the token. They can label but do nothing else."),
     accounts,
     element("div", { class: "fields" },
-      field("name", "Name", { required: true, autocomplete: "off" }),
+      field("name", "Name of the labeller", { required: true, autocomplete: "off" }),
       field("password", "Password (at least 8 characters)", { required: true, minlength: 8, autocomplete: "off" }),
     ),
-    row(element("button", {}, "Add labeller")),
-  );
-  return section("Labellers on other machines", form, async () => show(await request("/api/people")));
+    row(element("button", {}, "Add labeller"), element("label", { class: "switch" }, element("input", { type: "checkbox", name: "is_returning" }), "This person has labelled here before")),
+  ]);
+  return section("Labellers on other machines", node, async () => show(await request("/api/people")));
 }
 
-export function orderingForm(task, fetchStatus, onChanged) {
+export function orderingForm(task, onChanged) {
   const status = element("p", { class: "small", role: "status" });
-  const form = element("form", {},
+  const order = async (values) => {
+    const { is_busy: isBusy } = await request("/api/order", { task, ...values });
+    status.textContent = isBusy ? "Once the responses have been scored, the most disputed comparisons come first." : "The order is random.";
+    await onChanged();
+  };
+  return form(order, [
     note("Comparisons are shown in random order. Name trained reward models to start with the ones on which they disagree most."),
     field("rewards", "Reward models, separated by commas", { placeholder: "reward-helpfulness, reward-helpfulness-2" }),
     row(element("button", {}, "Set the order"), status),
-  );
-  form.addEventListener("submit", guarded(async () => {
-    let { is_busy: isBusy } = await request("/api/order", { task, ...formValues(form) });
-    const isRanked = isBusy;
-    status.textContent = "Scoring the responses…";
-    while (isBusy && form.isConnected) {
-      await new Promise((resolve) => setTimeout(resolve, 1000));
-      const { is_busy, problem } = await fetchStatus();
-      if (problem) {
-        status.textContent = "";
-        throw new Error(problem);
-      }
-      isBusy = is_busy;
-    }
-    status.textContent = isRanked ? "The most disputed comparisons now come first." : "The order is random.";
-    await onChanged();
-  }));
-  return form;
+  ]);
 }
 
 export function exportSection(task) {
@@ -147,9 +142,9 @@ export function exportSection(task) {
   const exportFiles = async () => {
     const { folder, files } = await request("/api/export", { task });
     const lines = Object.entries(files).map(([name, count]) => note(`Wrote ${plural(count, "row")} to `, element("code", {}, `${folder}/${name}`)));
-    fill(result, lines.length ? lines : note("There are no labels to export yet."));
+    fill(result, lines.length ? lines : note("There are no labels to export."));
   };
-  const link = (text, href) => element("a", { class: "button", href, download: true }, text);
+  const link = (text, href) => linkButton(text, href, { download: true });
   return section("Export and backup", [
     row(link("Download the preferences", `/api/download?${query({ task })}`), link("Download the written responses", `/api/download?${query({ task, written: 1 })}`)),
     row(button("Export as JSONL", exportFiles), link("Download a backup of all tasks", "/api/backup")),
@@ -159,18 +154,13 @@ export function exportSection(task) {
 
 export function trainingSection(task) {
   const methods = { dpo: "DPO on the preferences", simpo: "SimPO on the preferences", reward: "A reward model", sft: "SFT on the responses that labellers wrote" };
-  const command = element("pre", { class: "command", hidden: true });
-  const start = element("button", { class: "main" }, "Start training");
-  const readForm = () => {
-    const { stage, model, epochs, learning_rate, settings } = formValues(form);
-    return { task, stage, model: model.trim(), settings: joinSettings({ "train.epochs": epochs, "optim.learning_rate": learning_rate }, settings) };
+  const shownCommand = element("div");
+  const send = (start) => {
+    const { stage, model, epochs, learning_rate, settings } = formValues(node);
+    return request("/api/runs", { task, stage, start, model: model.trim(), settings: joinSettings({ "train.epochs": epochs, "optim.learning_rate": learning_rate }, settings) });
   };
-  const showCommand = async () => {
-    if (!form.reportValidity()) return;
-    command.textContent = (await request("/api/runs", readForm())).command;
-    command.hidden = false;
-  };
-  const form = element("form", { oninput: () => (command.hidden = true) },
+  const showCommand = async () => node.reportValidity() && fill(shownCommand, command((await send(false)).command));
+  const node = form(async () => (location.hash = runUrl((await send(true)).name)), [
     element("div", { class: "fields" },
       element("label", { class: "field" }, "Method", select(methods, { name: "stage" })),
       field("model", "Model to start from", { required: true, list: "models", placeholder: "A run name, path or Hub ID" }),
@@ -179,12 +169,7 @@ export function trainingSection(task) {
     ),
     modelSuggestions("models", (run) => run.model),
     field("settings", "Other settings (optional)", { placeholder: "train.batch_size=8" }),
-    row(start, button("Show the command", showCommand)),
-  );
-  form.addEventListener("submit", guarded(async () => {
-    start.disabled = true;
-    await request("/api/runs", { ...readForm(), start: true }).finally(() => (start.disabled = false));
-    location.hash = "#/runs";
-  }));
-  return section("Train on these labels", [form, command]);
+    row(element("button", { class: "main" }, "Start training"), button("Show the command", showCommand)),
+  ], { draft: `train ${task}`, oninput: () => fill(shownCommand) });
+  return section("Train on these labels", [node, shownCommand]);
 }

@@ -1,7 +1,7 @@
 // The page on which a person votes blindly between a run's model and its starting model.
-import { button, element, fill, guarded, isTyping, note, query, request, row, showError } from "./common.js";
-import { comparisonForm, withKey } from "./comparison.js";
-import { runUrl } from "./runs.js";
+import { alert, button, element, fill, form as buildForm, guarded, isTyping, note, query, request, row, runUrl, showError } from "./common.js";
+import { comparisonForm, showFromTop, withKey } from "./comparison.js";
+import { PROMPT_ROLES, filePicker } from "./files.js";
 
 const KEYS = { 1: 0, 2: 1, t: "tie" };
 const TONES = { improved: "good", worse: "bad" };
@@ -27,18 +27,24 @@ export async function showVoting(view, name, signal) {
     }
   }
 
-  function show({ item, done, total, votes, is_final: isFinal, problem, command }) {
+  function promptsForm() {
+    const picker = filePicker(PROMPT_ROLES, `ballot ${name}`);
+    const submit = () => picker.submit((data) => send("open", data), { isRequired: true });
+    return buildForm(submit, [picker.node, row(element("button", { class: "main" }, "Continue with these prompts"))]);
+  }
+
+  function show({ item, done, total, votes, is_final: isFinal, problem }) {
     const undoButton = button(withKey("u", "Undo"), () => send("undo"), { disabled: !done });
     form = item && comparisonForm(item, (label) => send("vote", label), { hasShortcuts: true, isVoteOnly: true, extraButtons: [undoButton] });
     counter.textContent = item ? `Pair ${done + 1} of at most ${total}` : "";
-    if (form) return fill(content, form.node);
+    if (form) return showFromTop(content, form.node);
     if (votes) {
       return fill(content, element("section", { class: `verdict card ${TONES[votes.result] ?? "neutral"}` },
         element("p", {}, votes.text),
-        !isFinal && element("p", {}, "No pair is left. To continue with other prompts: ", element("code", {}, `${command} --prompts FILE`)),
-      ));
+        !isFinal && element("p", {}, "No pair is left. You can continue with prompts that the run has not seen."),
+      ), Boolean(problem) && alert(problem), !isFinal && promptsForm());
     }
-    fill(content, element("div", { class: "notice card" }, element("p", {}, problem ?? "Both models are responding to the held-out prompts. The first pair will appear here.")));
+    fill(content, element("div", { class: "notice card" }, element("p", {}, problem ?? "Both models are responding to the prompts. The first pair will appear here.")), Boolean(problem) && promptsForm());
     const refresh = () => request(`/api/ballot?${query({ name })}`).then(show, (error) => showError(error.message));
     if (!problem) setTimeout(() => signal.aborted || refresh(), 1000);
   }

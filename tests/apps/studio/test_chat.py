@@ -1,0 +1,84 @@
+"""The routes of the Chat page."""
+
+import threading
+
+import pytest
+from tests.apps.studio.owner import Owner
+from tests.evaluation.conftest import runs as runs
+
+from fairlead.apps.studio import chat
+from fairlead.data.records import load_records
+from fairlead.data.sources.labels import FILE
+from fairlead.types import Preference
+
+
+@pytest.fixture
+def owner(runs, tmp_path):
+    (tmp_path / "policy").symlink_to(runs.policy)
+    (tmp_path / "other").symlink_to(runs.reference)
+    return Owner(tmp_path)
+
+
+def ask(owner, text="Do you like tea?", name=None, **settings):
+    """Send a message, and return the conversation's name with the finished exchange."""
+    name = name or owner.post("chats", settings={"model": "policy", "max_new_tokens": 5, "temperature": 0})["id"]
+    assert owner.post("chat/send", id=name, text=text, settings=settings) is None
+    return name, owner.wait_for(lambda state: not state["is_generating"], "chat", id=name)["exchanges"][-1]
+
+
+def test_a_model_responds_and_an_error_keeps_the_question(owner):
+    (response,) = ask(owner)[1]["responses"]
+    assert (response["done"], response["finished"], response["tokens"]) == (True, False, 5) and "score" not in response
+
+    name, failed = ask(owner, "Milk?", model="./nothing")
+    assert "nothing is not a run" in failed["error"] and failed["messages"][-1]["content"] == "Milk?"
+    exchange = ask(owner, "Sugar?", name, model="policy", reward="rule:length")[1]
+    assert isinstance(exchange["responses"][0]["score"], float)
+    assert [turn["content"] for turn in exchange["messages"]] == ["Sugar?"]
+
+
+def test_insufficient_memory_for_a_second_model_is_reported(owner, monkeypatch):
+    free = iter([10e9, 10e9, 4e9])
+    monkeypatch.setattr(chat, "_get_free_memory", lambda _: next(free, 10e9))
+    assert "which takes 6.0 GB: 4.0 GB are free" in ask(owner, other="other")[1]["error"]
+    assert "error" not in ask(owner)[1]
+
+
+def test_stop_ends_the_generation_and_keeps_its_text(tmp_path, monkeypatch):
+    has_ended = threading.Event()
+
+    def respond(*_):
+        try:
+            while not has_ended.wait(0.001):
+                yield {"at": 0, "text": "on and on"}
+        finally:
+            has_ended.set()
+
+    monkeypatch.setattr(chat.ChatWorker, "answer", respond)
+    owner = Owner(tmp_path)
+    name = owner.post("chats", settings={"model": "any"})["id"]
+    owner.post("chat/send", id=name, text="Well?")
+    assert "still being answered" in owner.post("chat/send", id=name, text="And?")["error"]
+    owner.post("chat/stop", id=name)
+    owner.wait_for(lambda state: not state["is_generating"], "chat", id=name)
+    assert (
+        has_ended.is_set()
+        and Owner(tmp_path).get("chat", id=name)["exchanges"][0]["responses"][0]["text"] == "on and on"
+    )
+
+
+def test_a_choice_is_one_label_and_a_backup_keeps_its_truncated_response(tmp_path, monkeypatch):
+    def respond(*_):
+        yield {"at": 0, "done": True, "text": "Because of the", "finished": False}
+        yield {"at": 1, "done": True, "text": "No.", "finished": True}
+
+    monkeypatch.setattr(chat.ChatWorker, "answer", respond)
+    owner = Owner(tmp_path)
+    name = ask(owner, other="other")[0]
+    assert owner.post("chat/choose", id=name, person="ann", exchange=0, choice=0) is None
+    assert "another window" in owner.post("chat/choose", id=name, person="ann", exchange=0, choice=1)["error"]
+
+    (tmp_path / "backup/labels").mkdir(parents=True)
+    (tmp_path / "backup" / FILE).write_bytes(owner.client.get("/api/backup").content)
+    (record,), _ = load_records(f"studio:{tmp_path}/backup/chat", Preference)
+    assert (record.chosen, record.finished) == ("Because of the", (False, True))
