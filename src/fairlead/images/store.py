@@ -18,8 +18,10 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from fairlead.errors import DataError
 from fairlead.images import codec
@@ -41,6 +43,14 @@ EXPORT_FOLDER = "fairlead-images"
 """The folder beside a written data file that has the images of its markers."""
 
 _REDUCES = ContextVar("reduces_images", default=True)
+
+
+@dataclass(frozen=True, slots=True, weakref_slot=True)
+class HeldImage:
+    content: bytes
+
+
+_HELD = WeakValueDictionary[str, HeldImage]()
 
 
 class CacheError(DataError):
@@ -80,6 +90,11 @@ def store_image(source: bytes | Path | Image) -> str:
     if isinstance(source, bytes):
         return _store_content(source, None)
     return _store_pixels(codec.convert_to_rgb(source), None)
+
+
+def hold_image(digest: str, image: Image) -> HeldImage:
+    """Make an image readable under ``digest`` for as long as the result is referenced. Nothing is written to disk."""
+    return _HELD.setdefault(digest, HeldImage(codec.encode_png(image)))
 
 
 def _find_undecoded_file(image: Any) -> bytes | Path | None:
@@ -187,6 +202,8 @@ def _write(path: Path, content: bytes, *, is_durable: bool = True) -> None:
 
 
 def _read_content(digest: str) -> bytes:
+    if (held := _HELD.get(digest)) is not None:
+        return held.content
     path = get_image_path(digest)
     if not path.is_file() and (pending := _read_note("pending", digest)):
         try:
