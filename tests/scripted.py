@@ -17,6 +17,12 @@ ADDS_BLOCK = _TURNS.replace("BLOCK", _BLOCK) + _HEADER.replace("OPENING", "")
 OPENS_BLOCK = _TURNS.replace("BLOCK", _BLOCK) + _HEADER.replace("OPENING", "<think>\n")
 
 
+def add_calls(template):
+    """Return one of the templates above with tools and their calls."""
+    calls = "{% for call in m.tool_calls or [] %}<call>{{ call.function | tojson }}</call>{% endfor %}"
+    return "{{ tools | tojson if tools }}" + template.replace("{{ m.content }}", "{{ m.content }}" + calls)
+
+
 def build_tokenizer(template=PLAIN, phrases=()):
     names = ["<pad>", END, *sorted(pre_tokenizers.ByteLevel.alphabet())]
     core = Tokenizer(models.BPE({name: index for index, name in enumerate(names)}, []))

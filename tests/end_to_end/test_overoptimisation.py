@@ -232,7 +232,7 @@ def test_the_kept_model_can_be_served(run, tmp_path):
         subprocess.Popen([*command, "--engine", "transformers"], stderr=file, stdout=file) as server,
     ):
         try:
-            while server.poll() is None and "Uvicorn running" not in log.read_text():
+            while server.poll() is None and "the server is ready" not in log.read_text():
                 time.sleep(0.1)
             assert server.poll() is None, log.read_text()
             with OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="unused") as client:

@@ -210,7 +210,8 @@ def test_other_sampling_settings_are_replaced_with_one_notice_each(models, monke
     asked = play(models, lambda row, url, key: len(ask(url, key, [user("a")], **options).content))
     plain = play(models, lambda row, url, key: len(ask(url, key, [user("a")]).content))
     assert [each.response_ids for each in asked] == [each.response_ids for each in plain]
-    assert [notice.split()[4] for notice in notices] == ["temperature=0,", "seed=3,", "presence_penalty=0.5,"]
+    assert [notice.split()[4] for notice in notices[1:]] == ["temperature=0,", "seed=3,", "presence_penalty=0.5,"]
+    assert notices[0].startswith("the request option user has no effect")
 
 
 def test_a_stop_string_ends_one_call_and_is_not_shown_to_the_next(models):
@@ -232,7 +233,7 @@ def test_a_stop_string_ends_one_call_and_is_not_shown_to_the_next(models):
 IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}
 REFUSED = {
     "logit_bias=": {"logit_bias": {"3": 5}},
-    "response_format=": {"response_format": {"type": "json_object"}},
+    "top_logprobs=2": {"logprobs": True, "top_logprobs": 2},
     'tool_choice="required"': {"tool_choice": "required"},
     "guided_regex=": {"extra_body": {"guided_regex": "a+"}},
     "max_tokens must be a positive integer, got 0": {"max_tokens": 0},
@@ -253,7 +254,7 @@ def test_a_request_that_training_cannot_serve_is_refused_by_name_and_the_episode
             with pytest.raises(openai.BadRequestError, match=message):
                 complete(url, key, **{"messages": [user("a")]} | options)
         with pytest.raises(openai.NotFoundError, match="chat/completions"):
-            open_client().with_options(base_url=url, api_key=key).responses.create(model="x", input="a")
+            open_client().with_options(base_url=url, api_key=key).embeddings.create(model="x", input="a")
         ask(url, key, [user([{"type": "text", "text": "a"}])], tool_choice="none", frequency_penalty=0)
 
     assert list_endings(play(models, solve, rows=ROWS[:1], num_samples=1)) == ["answered"]

@@ -71,6 +71,13 @@ def kept_tokens(logits: Tensor) -> tuple[Tensor, Tensor]:
     return blocks[hits] * BLOCK_SIZE + offsets, torch.bincount(rows[hits], minlength=len(logits))
 
 
+def unpack_masks(packed: Tensor, size: int) -> Tensor:
+    """Turn the bytes [..., B] of bit masks, lowest bit first, into booleans [..., size]. Missing bits are False."""
+    bits = 1 << torch.arange(8, dtype=torch.uint8, device=packed.device)
+    flags = (packed[..., None] & bits).bool().flatten(-2)
+    return torch.nn.functional.pad(flags, (0, size - flags.shape[-1]))
+
+
 def _split_into_blocks(values: Tensor, padding: float) -> Tensor:
     """Reshape ``values`` [R, V] to [R, blocks, `BLOCK_SIZE`], and fill up the last block with ``padding``."""
     if missing := -values.shape[1] % BLOCK_SIZE:

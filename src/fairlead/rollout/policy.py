@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
@@ -18,9 +20,13 @@ from fairlead.models.loading.reward_start import count_labels
 from fairlead.models.lora.adapters import read_adapter_settings
 from fairlead.models.precision import choose_autocast_dtype, choose_dtype
 from fairlead.models.roles import Models
+from fairlead.models.saving.save import SAMPLING
+from fairlead.types import Sampling
 
 NO_LIMIT = 2**20
 """The context length of a model that has no limit on its positions."""
+SMALLEST_DIVISOR = 1e-5
+"""A lower temperature or top-p means greedy decoding. Computing with it could overflow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +78,22 @@ def load_policy(
     models = Models(base, ("policy",), adapter=adapter, autocast=autocast, frozen=True)
     max_length = max_length or get_max_positions(models.causal.config) or NO_LIMIT
     return Policy(models, Renderer(tokenizer, template=template, max_length=max_length))
+
+
+def choose_sampling(models: Models, given: Mapping[str, Any], max_new_tokens: int) -> Sampling:
+    """Return the sampling settings for a user's prompt. ``given`` overrides the model's generation config, which
+    overrides the defaults.
+    """
+    config = getattr(models.causal, "generation_config", None)
+    settings: dict[str, Any] = SAMPLING | {"top_k": 0}
+    from_model = {name: getattr(config, name, None) for name in settings} if getattr(config, "do_sample", None) else {}
+    for source in (from_model, given):
+        settings |= {name: source[name] for name in settings if source.get(name) is not None}
+
+    if min(settings["temperature"], settings["top_p"]) < SMALLEST_DIVISOR:
+        return Sampling(max_new_tokens, top_k=1)
+    top_k = max(0, int(settings["top_k"]))
+    return Sampling(max_new_tokens, float(settings["temperature"]), top_k, float(settings["top_p"]))
 
 
 def require_policy(path: str, setting: str | None = None) -> None:

@@ -12,7 +12,6 @@ EXTRAS = {
     "gguf": ("gguf", "xllamacpp"),
     "math": ("math_verify",),
     "quant": ("bitsandbytes",),
-    "serve": ("fastapi", "uvicorn"),
     "studio": ("starlette", "uvicorn"),
     "sweep": ("optuna",),
     "track": ("tensorboard", "trackio", "wandb"),

@@ -101,7 +101,8 @@ async def read_body(receive: Any) -> bytes:
 
 
 async def send_error(send: Any, status: int, message: str, code: str | None = None) -> None:
-    error = {"message": message, "type": "invalid_request_error"} | ({"code": code} if code else {})
+    kind = "invalid_request_error" if status < 500 else "server_error"
+    error = {"message": message, "type": kind} | ({"code": code} if code else {})
     await send_json(send, status, {"error": error})
 
 
@@ -110,27 +111,3 @@ async def send_json(send: Any, status: int, content: Mapping[str, Any]) -> None:
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": body})
-
-
-async def send_as_stream(send: Any, completion: Mapping[str, Any], *, has_usage_chunk: bool = False) -> None:
-    """Send a finished chat completion as server-sent events. The usage is in the last one."""
-    head = {name: value for name, value in completion.items() if name not in ("usage", "prompt_token_ids")}
-    head["object"] = "chat.completion.chunk"
-    chunks: list[dict[str, Any]] = []
-    for number, choice in enumerate(completion["choices"]):
-        delta = dict(choice["message"])
-        if calls := delta.get("tool_calls"):
-            delta["tool_calls"] = [call | {"index": index} for index, call in enumerate(calls)]
-        details = {"index": number} | {name: choice[name] for name in ("logprobs", "token_ids") if choice.get(name)}
-        ending = {"index": number, "delta": {}, "finish_reason": choice["finish_reason"]}
-        chunks += [head | {"choices": [details | {"delta": delta}]}, head | {"choices": [ending]}]
-
-    if "prompt_token_ids" in completion:
-        chunks[0]["prompt_token_ids"] = completion["prompt_token_ids"]
-    if has_usage_chunk:
-        chunks.append(head | {"choices": []})
-    chunks[-1]["usage"] = completion["usage"]
-
-    events = [*map(json.dumps, chunks), "[DONE]"]
-    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
-    await send({"type": "http.response.body", "body": "".join(f"data: {each}\n\n" for each in events).encode()})

@@ -147,7 +147,7 @@ def test_every_command_argument_and_option_has_help() -> None:
     [
         ("bitsandbytes", "train sft model.quantize=4bit model.path=no/model"),
         ("gguf", "export no/model --to gguf"),
-        ("uvicorn", "serve no/model"),
+        ("vllm", "serve no/model --engine vllm"),
         ("uvicorn", "studio --no-browser"),
         ("optuna", "sweep sft space.yaml"),
         ("vllm", "generate no/model prompts.csv engine=vllm --out out.jsonl"),

@@ -1,4 +1,4 @@
-"""Starts the API server on a free port."""
+"""Starts the API server on a free port, as a command or in this process."""
 
 from __future__ import annotations
 
@@ -8,15 +8,43 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
+import torch
+from tests.episodes import open_client
 from tests.evaluation.conftest import runs as runs
+
+from fairlead.inference.serving.served import ServedModel
+from fairlead.rollout.protocol.server import Backend, HttpServer, Responder, listen
+from fairlead.utils.server_guard import Rules
+from fairlead.utils.threads import start_thread
 
 
 def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return probe.getsockname()[1]
+
+
+@contextmanager
+def open_server(model):
+    """Yield a client of a `ServedModel`, or of the model in a folder."""
+    if not isinstance(model, ServedModel):
+        model = ServedModel.load(str(model), torch.device("cpu"))
+    listener = listen("127.0.0.1", 0)
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}/v1"
+    server = HttpServer(
+        partial(Responder().respond, Backend("m", model.generate)), Rules(), listener, keeps_alive=False
+    )
+    sampling = start_thread(model.scheduler.run)
+    try:
+        yield open_client().with_options(base_url=url, timeout=60)
+    finally:
+        server.close()
+        model.scheduler.stop()
+        sampling.result()
+        server.serving.result()
 
 
 @contextmanager
@@ -29,7 +57,7 @@ def start_server(run, folder, temporary):
             [sys.executable, "-m", "fairlead", *arguments], stderr=file, stdout=file, env=environment
         )
     try:
-        while process.poll() is None and "Uvicorn running" not in log.read_text():
+        while process.poll() is None and "the server is ready" not in log.read_text():
             time.sleep(0.1)
         assert process.poll() is None, log.read_text()
         assert (

@@ -39,7 +39,6 @@ def test_a_trained_vision_model_answers_as_it_does_in_generate(family, tmp_path)
     run = fairlead.train("sft", settings, model=str(tmp_path / "base"), data=rows)
     image = draw(9, 200, 120)
     [expected] = fairlead.generate(run, [{"prompt": "What?", "image": image}], temperature=0, max_new_tokens=6)
-    text = run.tokenizer.decode(run.tokenizer.encode(expected["response"]), skip_special_tokens=True)
     image.save(tmp_path / "photo.png")
 
     with start_server(run.path, tmp_path, tmp_path) as url, OpenAI(base_url=url, api_key="secret") as client:
@@ -48,7 +47,7 @@ def test_a_trained_vision_model_answers_as_it_does_in_generate(family, tmp_path)
             return client.chat.completions.create(model="sft", messages=ask(part), temperature=0, max_tokens=6)
 
         seen = complete(attach(f"data:image/png;base64,{base64.b64encode(encode(image)).decode()}"))
-        assert seen.choices[0].message.content.strip() == text.strip()
+        assert seen.choices[0].message.content == expected["response"]
         assert seen.usage.prompt_tokens > complete({"type": "text", "text": ""}).usage.prompt_tokens
         for location, message in (
             (str(tmp_path / "photo.png"), "data URL"),
@@ -56,3 +55,6 @@ def test_a_trained_vision_model_answers_as_it_does_in_generate(family, tmp_path)
         ):
             with pytest.raises(BadRequestError, match=message):
                 complete(attach(location))
+        with pytest.raises(BadRequestError, match="marker of an image"):
+            complete({"type": "text", "text": f"<|image_{'a' * 21}|>"})
+    assert not list((tmp_path / "cache").rglob("images/*"))

@@ -1,8 +1,7 @@
-"""Tests of `fairlead serve` with the OpenAI client and the transformers server."""
+"""Tests of `fairlead serve` with the OpenAI client and its own process."""
 
 from __future__ import annotations
 
-import json
 import socket
 import sys
 from collections.abc import Iterator
@@ -10,8 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from openai import AuthenticationError, BadRequestError, OpenAI
-from tests.census.models import save_checkpoint
+from openai import AuthenticationError, OpenAI
 from tests.evaluation.conftest import Runs
 from tests.evaluation.conftest import runs as runs
 from tests.inference.serving.servers import free_port, start_server
@@ -20,7 +18,7 @@ from tests.tiny import build_tiny_base
 import fairlead
 from fairlead.errors import ConfigError, ModelError, RunError
 from fairlead.inference.serving import serve
-from fairlead.inference.serving.served import ServedModel
+from fairlead.inference.serving.serve import list_tool_options
 
 MESSAGES = [{"role": "user", "content": "Do you like tea?"}]
 
@@ -70,25 +68,6 @@ def test_token_ids_and_log_probabilities_are_returned_as_vllm_returns_them(serve
 
 
 @pytest.mark.slow
-def test_a_response_ends_before_the_stop_string(server: str) -> None:
-    create = OpenAI(base_url=server, api_key="secret").chat.completions.create
-    request = {"model": "adapted", "messages": MESSAGES, "temperature": 0, "max_tokens": 8}
-    whole = create(**request, stop=[]).choices[0].message.content
-    stop = whole[-2:]
-    choice = create(**request, stop=stop).choices[0]
-    assert (choice.message.content, choice.finish_reason) == (whole[: whole.index(stop)], "stop")
-    parts = [chunk.choices[0].delta.content or "" for chunk in create(**request, stop=[stop], stream=True)]
-    assert "".join(parts).strip() == choice.message.content.strip()
-    with pytest.raises(BadRequestError, match="n=2 is not supported"):
-        create(**request, n=2)
-
-
-@pytest.mark.slow
-def test_no_files_are_left_in_the_temporary_folder(server: str, temporary: Path) -> None:
-    assert server and list(temporary.glob("fairlead-serve-*")) == []
-
-
-@pytest.mark.slow
 def test_a_wrong_api_key_is_rejected(server: str) -> None:
     with pytest.raises(AuthenticationError, match="the API key is missing or wrong"):
         OpenAI(base_url=server, api_key="guess", max_retries=0).models.list()
@@ -100,7 +79,9 @@ def test_a_used_port_a_reward_model_and_invalid_engine_options_are_reported(
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
-        with pytest.raises(RunError, match=r"cannot listen on 127\.0\.0\.1:\d+: .*in use\nhint: choose another --port"):
+        with pytest.raises(
+            RunError, match=r"cannot listen on 127\.0\.0\.1:\d+: .*in use.*\nhint: choose another --port"
+        ):
             serve(str(runs.policy), port=taken.getsockname()[1])
     with pytest.raises(ModelError, match="is a reward model"):
         serve(runs.reward, port=free_port())
@@ -111,10 +92,7 @@ def test_a_used_port_a_reward_model_and_invalid_engine_options_are_reported(
 
 
 def test_a_missing_server_package_is_reported_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("vllm", "fastapi"):
-        monkeypatch.setitem(sys.modules, name, None)
-    with pytest.raises(ConfigError, match=r"needs fastapi.*\nhint: pip install 'fairlead-align\[serve\]'"):
-        serve("never read")
+    monkeypatch.setitem(sys.modules, "vllm", None)
     with pytest.raises(ConfigError, match=r"needs vllm.*\nhint: pip install 'fairlead-align\[vllm\]'"):
         serve("never read", engine="vllm")
 
@@ -164,72 +142,9 @@ def test_a_tool_call_is_returned_and_its_result_can_be_sent_back(tool_client):
     tool_client.chat.completions.create(messages=[*history, reply.model_dump(), *MESSAGES], max_tokens=2, **request)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "options",
-    [
-        *({"frequency_penalty": value} for value in (-2, -1, 2)),
-        *({"logit_bias": bias} for bias in ({}, {"0": 5}, {"7": -100})),
-        {"top_p": 0, "temperature": 1},
-        {"temperature": 1e-6, "seed": -1},
-        {"max_tokens": 5000, "logit_bias": {"7": 100}},
-        {"tools": [], "user": "me", "stop": None},
-        {"tools": [CLOCK], "tool_choice": "none"},
-        {"stop": ["\U0001f600"]},
-        {"messages": [{"role": "developer", "content": [{"type": "text", "text": "Be brief."}]}, *MESSAGES]},
-    ],
-    ids=str,
-)
-def test_a_valid_request_is_answered(tool_client, options):
-    request = {"model": "sft", "messages": MESSAGES, "max_tokens": 3} | options
-    assert tool_client.chat.completions.create(**request).usage.completion_tokens > 0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"messages": [{"role": "user", "content": "x y " * 2000}]}, "context length is 768"),
-        ({"messages": []}, "non-empty list"),
-        ({"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": ""}}]}]}, "image_url"),
-        ({"logit_bias": {"99999": 1}}, "token IDs below"),
-        ({"max_tokens": 0}, "positive integer"),
-        ({"temperature": -1}, "from 0 to 2"),
-    ],
-    ids=lambda value: str(value)[:30],
-)
-def test_a_request_that_cannot_be_answered_is_rejected(tool_client, options, message):
-    with pytest.raises(BadRequestError, match=message):
-        tool_client.chat.completions.create(**{"model": "sft", "messages": MESSAGES} | options)
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:deprecated")  # The client says so of the legacy route.
-def test_the_other_routes_answer_and_a_stream_ends_with_done(tool_client):
-    assert tool_client.completions.create(model="sft", prompt="Do", max_tokens=2).usage.completion_tokens <= 2
-    assert tool_client.responses.create(model="sft", input="Do you like tea?", max_output_tokens=2).usage.total_tokens
-    create = tool_client.chat.completions.with_streaming_response.create
-    with create(model="sft", messages=MESSAGES, max_tokens=2, stream=True, stop="zz") as response:
-        assert response.read().endswith(b"}\n\ndata: [DONE]\n\n")
-
-
-def test_a_temperature_switches_sampling_on_and_tools_need_a_template_that_has_them(tmp_path):
+def test_vllm_gets_no_tool_parser_for_a_template_without_tools(tmp_path):
     base = build_tiny_base()
     base.tokenizer.chat_template = "{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}"
     base.model.save_pretrained(tmp_path)
     base.tokenizer.save_pretrained(tmp_path)
-    model = ServedModel(tmp_path)
-    assert json.loads(model.adapt_request({"messages": MESSAGES, "temperature": 1.5})["generation_config"])["do_sample"]
-    with pytest.raises(ValueError, match="does not support tools"):
-        model.adapt_request({"messages": MESSAGES, "tools": [CLOCK]})
-    assert model.list_vllm_options() == []
-
-
-@pytest.mark.parametrize("kind", ["image", "image_url", "input_image"])
-def test_an_image_that_a_request_names_is_not_opened(tmp_path, monkeypatch, kind):
-    model = ServedModel(Path(save_checkpoint("qwen3", tmp_path)))
-    monkeypatch.setattr("fairlead.images.rows.read_image", lambda *_: pytest.fail("the image was opened"))
-    messages = [{"role": "user", "content": [{"type": kind, "image_url": str(tmp_path / "private.png")}]}]
-    for name in ("messages", "input"):
-        with pytest.raises(ValueError, match="reads only text"):
-            model.adapt_request({name: messages})
+    assert list_tool_options(tmp_path) == []

@@ -66,7 +66,7 @@ def serve(
         str | None, typer.Option(help="The API key that clients must send. Prefer setting FAIRLEAD_API_KEY.")
     ] = None,
     engine: Annotated[
-        str, typer.Option(help="Inference engine: vllm, transformers, or auto (vllm if it is installed).")
+        str, typer.Option(help="vllm, transformers (with Fairlead's sampler), or auto (vllm if it is installed).")
     ] = "auto",
 ) -> None:
     """Serve a model through an OpenAI-compatible API.

@@ -1,4 +1,4 @@
-"""Implements `fairlead serve`, which starts the vLLM or the transformers server on a trained model."""
+"""Implements `fairlead serve`, which answers the OpenAI API with vLLM or with Fairlead's own sampler."""
 
 from __future__ import annotations
 
@@ -6,27 +6,37 @@ import importlib.metadata
 import os
 import secrets
 import shlex
-import shutil
 import socket
 import sys
-import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any
 
-from fairlead.errors import ConfigError, RunError
-from fairlead.inference.serving.options import CompletionOptions, match_stops_in_response
+from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.tool_calls import find_call_syntax
+from fairlead.errors import ConfigError, DataError, RunError
 from fairlead.inference.serving.served import ServedModel
-from fairlead.inference.serving.token_ids import record_tokens
-from fairlead.models.merge.whole import get_merged_folder
+from fairlead.models.loading.load import load_tokenizer
+from fairlead.models.merge.whole import find_policy, get_merged_folder
 from fairlead.results.tracking.results import get_model_name, get_run_folder
-from fairlead.utils import extras, messages
+from fairlead.rollout.policy import NO_LIMIT
+from fairlead.rollout.protocol.server import BACKLOG, Backend, HttpServer, Responder, listen
+from fairlead.utils import extras, messages, system
 from fairlead.utils.devices import pick_device
 from fairlead.utils.server_guard import LOOPBACK, Guard, Rules
 
 ENGINES = ("auto", "vllm", "transformers")
 API_KEY_VARIABLE = "FAIRLEAD_API_KEY"
 """The environment variable that supplies the API key if none is passed."""
+_VLLM_PARSERS = {
+    "<function=": "qwen3_coder",
+    "<arg_key>": "glm45",
+    "<|tool_call>call:": "gemma4",
+    "[TOOL_CALLS]": "mistral",
+    "<tool_call>": "hermes",
+    "parameters": "llama3_json",
+}
+"""vLLM's parser for the first of these texts that occurs in the markup of a call."""
 
 
 def serve(
@@ -38,14 +48,15 @@ def serve(
     engine: str = "auto",
     options: Sequence[str] = (),
 ) -> None:
-    """Serve a policy until the process is stopped. An adapter is first merged into its base model.
+    """Serve a policy until the process is stopped. For vLLM, an adapter is first merged into its base model.
 
     Args:
         run: a finished run, a model folder or a Hub ID.
         host: the address to listen on. Any address other than loopback requires an API key.
         port: the port to listen on.
         key: the API key that clients must send. If one is required and none is set, a random key is generated.
-        engine: "vllm", "transformers", or "auto", which uses vLLM if it is installed.
+        engine: "vllm"; "transformers", which runs the transformers model with Fairlead's sampler; or "auto", which
+            uses vLLM if it is installed.
         options: additional arguments for `vllm serve`.
 
     Raises:
@@ -53,21 +64,26 @@ def serve(
         RunError: if the port is in use.
     """
     engine = _choose_engine(engine, options)
-    _require_free_port(host, port)
-    folder = get_merged_folder(os.fspath(run))
+    _listen(host, port).close()  # Fail now instead of after the model has loaded, which can take minutes.
+    path = os.fspath(run)
+    find_policy(path)
+
     name = get_model_name(get_run_folder(Path(run))).replace("@", "-")
     key = key or os.environ.get(API_KEY_VARIABLE) or (None if host in LOOPBACK else secrets.token_urlsafe(24))
     rules = Rules(LOOPBACK if host in LOOPBACK else (), key, name)
+
     url = f"http://{f'[{host}]' if ':' in host else host}:{port}/v1"
     messages.log(f"loading {name} with {engine}; it will be served at {url}. Press Ctrl-C to stop")
     # This line contains the key, so it does not go through logging, whose handlers may write to files.
     print(f"  client = openai.OpenAI(base_url={url!r}, api_key={key or 'none'!r})", file=sys.stderr, flush=True)
     if host not in LOOPBACK:
         messages.warn("warning: other machines can reach this server, and plain HTTP sends the API key unencrypted")
+
     if engine == "vllm":
-        _run_vllm(folder, name, host, port, rules, options)
+        _run_vllm(get_merged_folder(path), name, host, port, rules, options)
     else:
-        _run_transformers(folder, name, host, port, rules)
+        system.allow_open_files(BACKLOG)
+        _run_own_server(ServedModel.load(path, pick_device("auto")), _listen(host, port), rules)
 
 
 def _choose_engine(engine: str, options: Sequence[str]) -> str:
@@ -77,7 +93,8 @@ def _choose_engine(engine: str, options: Sequence[str]) -> str:
     has_vllm = extras.is_installed("vllm")
     if engine == "auto":
         engine = "vllm" if has_vllm else "transformers"
-    extras.require_extra("vllm" if engine == "vllm" else "serve", f"serving with the {engine} engine")
+    if engine == "vllm":
+        extras.require_extra("vllm", "serving with the vllm engine")
     if options and engine != "vllm":
         raise ConfigError(
             f"only the vllm engine accepts additional options, got {shlex.join(options)}",
@@ -86,21 +103,17 @@ def _choose_engine(engine: str, options: Sequence[str]) -> str:
     return engine
 
 
-def _require_free_port(host: str, port: int) -> None:
-    """Fail now instead of after the model has loaded, which can take minutes."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except (OSError, OverflowError) as error:
-            raise RunError(f"cannot listen on {host}:{port}: {error}", hint="choose another --port") from error
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        return listen(host, port)
+    except (OSError, OverflowError) as error:
+        raise RunError(f"cannot listen on {host}:{port}: {error}", hint="choose another --port") from error
 
 
 def _run_vllm(folder: Path, name: str, host: str, port: int, rules: Rules, options: Sequence[str]) -> None:
     """Replace this process with the vLLM server."""
     if not any(option.replace("_", "-").startswith("--tool-call-parser") for option in options):
-        options = [*ServedModel(folder).list_vllm_options(), *options]
+        options = [*list_tool_options(folder), *options]
     arguments = ["--served-model-name", name, "--host", host, "--port", str(port), *options]
     messages.log(f"  vllm serve {shlex.join([str(folder), *arguments])}")
     try:
@@ -113,35 +126,23 @@ def _run_vllm(folder: Path, name: str, host: str, port: int, rules: Rules, optio
     os.execve(sys.executable, [sys.executable, "-m", *command], os.environ | rules.as_variable())
 
 
-def _run_transformers(folder: Path, name: str, host: str, port: int, rules: Rules) -> None:
-    """Run the transformers server. It uses a model's path as its name, so the model is loaded through a temporary
-    link called ``name``.
-    """
-    from transformers.cli.serve import Serve
-    from transformers.cli.serving import server
-
-    build = server.build_server
-    original_directory = os.getcwd()
-    model = ServedModel(folder.resolve())
-    link_directory = tempfile.mkdtemp(prefix="fairlead-serve-")
-
-    def clean_up() -> None:
-        os.chdir(original_directory)
-        shutil.rmtree(link_directory, ignore_errors=True)
-
-    def build_guarded(*args: Any, **kwargs: Any) -> Any:
-        clean_up()  # The model has loaded by now, and a signal may end the server at any time.
-        return Guard(CompletionOptions(build(*args, **kwargs), model), rules)
-
+def _run_own_server(model: ServedModel, listener: socket.socket, rules: Rules) -> None:
+    """Sample on this thread, and answer requests on another, until the process is interrupted."""
+    backend = Backend(rules.model or "", model.generate)
+    server = HttpServer(partial(Responder().respond, backend), rules, listener)
+    server.serving.add_done_callback(lambda _: model.scheduler.stop())
     try:
-        (Path(link_directory) / name).symlink_to(folder.resolve(), target_is_directory=True)
-    except OSError:  # Symbolic links need a privilege on Windows.
-        shutil.copytree(folder, Path(link_directory) / name)
-    os.chdir(link_directory)
-    server.build_server = build_guarded
-    try:
-        with match_stops_in_response(), record_tokens(), model.parse_tool_calls(), model.use_own_processor():
-            Serve(force_model=name, host=host, port=port, device=str(pick_device("auto")), log_level="error")
+        model.scheduler.run(on_ready=lambda: messages.log("the server is ready"))
     finally:
-        server.build_server = build
-        clean_up()
+        server.close()
+    raise RunError(f"the server has stopped: {server.serving.exception()!r}")
+
+
+def list_tool_options(folder: Path) -> list[str]:
+    """Return the options with which vLLM parses a model's tool calls. Without them, it refuses tools."""
+    try:
+        syntax = find_call_syntax(Renderer(load_tokenizer(str(folder)), template="chat", max_length=NO_LIMIT))
+    except DataError:
+        return []
+    parser = next((name for marker, name in _VLLM_PARSERS.items() if marker in repr(syntax)), None)
+    return ["--enable-auto-tool-choice", "--tool-call-parser", parser] if parser else []

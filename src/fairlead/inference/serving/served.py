@@ -1,249 +1,235 @@
-"""Adapts requests and replies to the served model: its chat template, its tool calls and its context length."""
+"""Turns the requests of a server into jobs for its scheduler, and their tokens into replies."""
 
 from __future__ import annotations
 
-import base64
-import json
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
-from functools import cached_property, partial
-from pathlib import Path
-from typing import Any
+import asyncio
+import secrets
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Self
 
-from fairlead.data.formats.base import Notes
-from fairlead.data.formats.turns import read_messages, read_tools
+import torch
+
 from fairlead.data.rendering.render import Renderer
-from fairlead.data.rendering.tool_calls import CallSyntax, find_call_syntax
-from fairlead.data.sources import Row
-from fairlead.errors import DataError, FairleadError
+from fairlead.data.rendering.templates import is_prefilled
+from fairlead.errors import ConfigError, FairleadError
+from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.images import codec
-from fairlead.images.processor import ImageProcessor, choose_image_size, open_processor
-from fairlead.images.rows import PART_TYPES
+from fairlead.images.markers import list_digests
+from fairlead.images.processor import choose_image_size, open_processor
+from fairlead.images.store import HeldImage, hold_image
+from fairlead.inference.serving.scheduler import Job, Scheduler, round_to_power
 from fairlead.models.architecture import get_max_positions, is_multimodal
-from fairlead.models.loading.load import load_tokenizer
-from fairlead.models.loading.pretrained import read_config
-from fairlead.types import Prompt
-from fairlead.utils.messages import warn
-from fairlead.utils.request_media import refuse_references
+from fairlead.models.roles import Models
+from fairlead.ops.sampling import stream_key
+from fairlead.rollout.engines.controls import Controls
+from fairlead.rollout.engines.logits import SampledTokens, add_model_end_tokens, build_rollout
+from fairlead.rollout.engines.slot_decoder import Draws, Request
+from fairlead.rollout.episodes.turn_format import TurnFormat
+from fairlead.rollout.policy import NO_LIMIT, choose_sampling
+from fairlead.rollout.protocol.fields import RequestError
+from fairlead.rollout.protocol.replies import (
+    Choice,
+    Progress,
+    cut_unsettled,
+    describe_tokens,
+    read_choice,
+    split_unfinished,
+)
+from fairlead.rollout.protocol.requests import ChatRequest
+from fairlead.rollout.protocol.server import Updates
+from fairlead.rollout.protocol.structure import build_grammar
 
-DEFAULT_NEW_TOKENS = 1024
-_LENGTH_OPTIONS = ("max_completion_tokens", "max_tokens", "max_output_tokens")
-_TEXT_PARTS = ("text", "input_text", "output_text", "reasoning_text", "reasoning", "thinking")
-_MESSAGE_FIELDS = ("role", "content", "name", "tool_calls", "tool_call_id", "function_call", "reasoning_content")
-_VLLM_PARSERS = {
-    "<function=": "qwen3_coder",
-    "<arg_key>": "glm45",
-    "<|tool_call>call:": "gemma4",
-    "[TOOL_CALLS]": "mistral",
-    "<tool_call>": "hermes",
-    "parameters": "llama3_json",
-}
-"""vLLM's parser for the first of these texts that occurs in the markup of a call."""
+DEFAULT_NEW_TOKENS = 4096
+"""The length limit of a request that sets none, unless the model's generation config has a higher one."""
+PENALTIES = ("frequency_penalty", "presence_penalty", "repetition_penalty", "min_p")
+RANDOM_ITEMS = 2**48
+
+
+@dataclass(frozen=True, slots=True)
+class _Prepared:
+    """A request that the model can answer."""
+
+    request: ChatRequest
+    sample: Request
+    format: TurnFormat
+    is_opened: bool
+    """Whether the prompt has begun the reasoning."""
+    images: Sequence[HeldImage]
+
+    @property
+    def draws(self) -> Draws:
+        assert self.sample.draws is not None
+        return self.sample.draws
 
 
 class ServedModel:
-    """Reads the tokenizer and the configuration of the model in ``folder``, but not its weights."""
+    """Answers requests with a loaded policy, while another thread runs its `scheduler`."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._tokenizer = load_tokenizer(str(folder))
-        self._config = read_config(str(folder))
+    def __init__(self, models: Models, renderer: Renderer) -> None:
+        self._models = models
+        self._renderer = add_model_end_tokens(models, renderer)
+        self._renderer.truncates_prompts = False
+        self._context_length = get_max_positions(models.causal.config) or NO_LIMIT
+        self._vocab_size = min(len(renderer.tokenizer), models.causal.config.get_text_config().vocab_size)
+        self._plain_format = TurnFormat(self._renderer, ())
+        # Long prompts, images and schemas take a while, during which the streams of other clients must continue.
+        self._preparing = ThreadPoolExecutor(1, "fairlead-requests")
+        self.scheduler = Scheduler(models, self._renderer)
+
+    @classmethod
+    def load(cls, path: str, device: torch.device) -> Self:
+        """Load a policy as `fairlead generate` and `fairlead evaluate` do."""
+        run = open_model(path)
+        return cls(load_policy(run, device), run.renderer())
+
+    async def generate(self, request: ChatRequest) -> Updates:
+        loop = asyncio.get_running_loop()
+        prepared = await loop.run_in_executor(self._preparing, self._prepare, request)
+        has_news = asyncio.Event()
+
+        def notify() -> None:
+            with suppress(RuntimeError):  # The loop has ended with the server.
+                loop.call_soon_threadsafe(has_news.set)
+
+        # A call can be parsed only when it is complete, and a token may belong to text that is held back.
+        is_whole = request.tools or request.options.get("logprobs") or request.options.get("return_token_ids")
+        is_streamed = bool(request.options.get("stream")) and not is_whole
+        is_greedy = prepared.draws.sampling.top_k == 1  # Equal logits are common in 16 bits, and a seed decides them.
+        seed = request.options.get("seed", 0 if is_greedy else secrets.randbits(63))
+        items = [stream_key(seed, index) % RANDOM_ITEMS for index in range(request.num_choices)]
+        jobs = [Job(replace(prepared.sample, random_item=item), notify, is_streamed, prepared.images) for item in items]
+        try:
+            for job in jobs:
+                self.scheduler.submit(job)
+            while not all(job.is_over for job in jobs):
+                await has_news.wait()
+                has_news.clear()
+                for index, job in enumerate(jobs):
+                    if is_streamed and job.error is None:
+                        yield Progress(index, *self._read_unfinished(prepared, job.response.ids[:]))
+
+            if error := next((job.error for job in jobs if job.error), None):
+                raise error
+            yield [self._read_choice(prepared, job.response) for job in jobs]
+        finally:
+            for job in jobs:
+                job.is_cancelled = True
+
+    # --- Requests ---
+
+    def _prepare(self, request: ChatRequest) -> _Prepared:
+        """Raises RequestError if the model cannot answer the request."""
+        format = self._tool_format if request.tools else self._plain_format
+        if format is None:
+            raise RequestError("this model does not support tools: its chat template has no calls that can be read")
+        images = [self._hold_image(digest, content) for digest, content in request.images.items()]
+        text, ids = self._encode_prompt(request, format)
+        if not ids:
+            raise RequestError("the prompt is empty")
+        if len(ids) >= self._context_length:
+            problem = f"the prompt has {len(ids)} tokens, but the model's context length is {self._context_length}"
+            raise RequestError(problem, "context_length_exceeded")
+
+        configured = getattr(getattr(self._models.causal, "generation_config", None), "max_new_tokens", None)
+        limit = min(request.max_tokens or max(configured or 0, DEFAULT_NEW_TOKENS), self._context_length - len(ids))
+        # Requests with equal settings are sampled in one operation, so similar limits get the same settings.
+        sampling = choose_sampling(self._models, request.options, round_to_power(max(limit, DEFAULT_NEW_TOKENS)))
+        controls = self._read_controls(request.options)
+        if request.structure is not None:
+            controls = replace(controls, grammar=build_grammar(request.structure, format, text))
+
+        sample = Request(
+            0,
+            ids,
+            draws=Draws(sampling, 0, records_candidates=False),
+            limit=limit,
+            stop=request.stop,
+            controls=None if controls == Controls() else controls,
+        )
+        return _Prepared(request, sample, format, self._renderer.reasoning_format.is_opened_by(text), images)
 
     @cached_property
-    def _renderer(self) -> Renderer | None:
-        with suppress(DataError):
-            return Renderer(self._tokenizer, template="chat", max_length=2**30)
+    def _tool_format(self) -> TurnFormat | None:
+        parameters = {"type": "object", "properties": {}}
+        example = {"type": "function", "function": {"name": "clock", "description": "Now.", "parameters": parameters}}
+        with suppress(ConfigError):
+            return TurnFormat(self._renderer, (example,))
         return None
 
-    @cached_property
-    def _syntax(self) -> CallSyntax | None:
-        return None if self._renderer is None else find_call_syntax(self._renderer)
-
-    @cached_property
-    def _images(self) -> ImageProcessor | None:
-        """The processor at the resolution of the training run, or None for a model that reads only text."""
-        if not is_multimodal(self._config):
-            return None
+    def _hold_image(self, digest: str, content: bytes) -> HeldImage:
+        """Decode an image as training does. It stays in memory, so a client's images are never written to disk."""
+        tokenizer = self._renderer.tokenizer
+        if not is_multimodal(self._models.causal.config):
+            raise RequestError("the request has an image_url, but this model reads only text")
         try:
-            return open_processor(self._tokenizer)
-        except FairleadError as error:
-            warn(f"warning: this server reads only text: {error}")
-            return None
-
-    @contextmanager
-    def use_own_processor(self) -> Iterator[None]:
-        """Give the transformers server the processor of training. Its own would need the packages for video too."""
-        from transformers import ProcessorMixin
-        from transformers.cli.serving.model_manager import ModelManager
-
-        manager: Any = ModelManager
-        original = manager._load_processor
-        if is_multimodal(self._config):
-            processor: Any = self._tokenizer if self._images is None else self._images.processor
-            processor.chat_template = self._tokenizer.chat_template or processor.chat_template
-            if getattr(processor, "video_processor", True) is None:  # SmolVLM's own method reads it for any request.
-                processor.apply_chat_template = partial(ProcessorMixin.apply_chat_template, processor)
-            manager._load_processor = lambda *_, **__: processor
-        try:
-            yield
-        finally:
-            manager._load_processor = original
-
-    def _prepare_part(self, part: dict[str, Any]) -> int:
-        """Convert the image of a part in place, as training does, and return its number of tokens. It is not stored."""
-        kind = part["type"]
-        if kind in _TEXT_PARTS:
-            return 0
-        if self._images is None or kind not in ("image_url", "input_image"):
-            accepted = "text" if self._images is None else "text and image_url"
-            raise ValueError(f"the request has a part of type {kind!r}, but this model reads only {accepted}")
-        refuse_references(part)
-        url = part["image_url"]["url"] if isinstance(part["image_url"], Mapping) else part["image_url"]
-        content = base64.b64decode(url.partition(",")[2])
-        try:
+            open_processor(tokenizer)
             codec.read_header(content)
-            image = codec.decode_image(content, is_reduced=choose_image_size(self._tokenizer) <= codec.REDUCED_SIZE)
-            text, _ = self._images.expand_size(image.size)
-        except DataError as error:
-            raise ValueError(f"an image of the request cannot be read: {error.message}") from error
-        url = f"data:image/png;base64,{base64.b64encode(codec.encode_png(image)).decode()}"
-        part["image_url"] = {"url": url} if kind == "image_url" else url
-        return len(self._tokenizer.encode(text, add_special_tokens=False))
+            is_reduced = choose_image_size(tokenizer) <= codec.REDUCED_SIZE
+            return hold_image(digest, codec.decode_image(content, is_reduced=is_reduced))
+        except FairleadError as error:
+            raise RequestError(f"an image of the request cannot be read: {error}") from error
 
-    def list_vllm_options(self) -> list[str]:
-        """Return the options with which vLLM parses this model's tool calls. Without them, it refuses tools."""
-        parser = next((name for marker, name in _VLLM_PARSERS.items() if marker in repr(self._syntax)), None)
-        return ["--enable-auto-tool-choice", "--tool-call-parser", parser] if parser else []
+    def _encode_prompt(self, request: ChatRequest, format: TurnFormat) -> tuple[str, tuple[int, ...]]:
+        """Return the rendered prompt, if a template is used, and its tokens."""
+        if isinstance(request.raw_prompt, str):
+            return "", tuple(self._renderer.tokenizer(request.raw_prompt, verbose=False).input_ids)
+        if request.raw_prompt is not None:
+            if not all(0 <= token < self._vocab_size for token in request.raw_prompt):
+                raise RequestError(f"the prompt must consist of token IDs below {self._vocab_size}")
+            return "", request.raw_prompt
 
-    def adapt_request(self, request: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the request for the transformers server. Raises ValueError if the model cannot answer it."""
-        request = dict(request)
-        if request.get("tools") and self._syntax is None:
-            raise ValueError("this model does not support tools: its chat template has no tool calls that can be read")
-        if "messages" in request:
-            request["messages"] = list(map(_clean_message, _require_objects(request["messages"])))
-        limit = get_max_positions(self._config)
-        parts = [part for name in ("messages", "input") for part in _iter_parts(request.get(name))]
-        size = sum(map(self._prepare_part, parts)) + self._count_prompt_tokens(request)
-        wanted = next(iter([request.pop(name) for name in _LENGTH_OPTIONS if name in request]), None)
-        if wanted is not None and (not isinstance(wanted, int) or wanted < 1):
-            raise ValueError(f"the number of new tokens must be a positive integer, got {json.dumps(wanted)}")
-        if limit is not None and size >= limit:
-            raise ValueError(f"the prompt has {size} tokens, but the model's context length is {limit}")
-        generation = json.loads(request.get("generation_config") or "null") or self._read_generation_defaults()
-        new_tokens = wanted or generation.get("max_new_tokens") or DEFAULT_NEW_TOKENS
-        generation["max_new_tokens"] = new_tokens if limit is None else min(new_tokens, limit - size)
-        generation |= {"do_sample": request["temperature"] > 0} if "temperature" in request else {}
-        if bias := request.pop("logit_bias", None):
-            if not all(str(token).isdigit() and int(token) < len(self._tokenizer) for token in bias):
-                raise ValueError(f"the keys of logit_bias must be token IDs below {len(self._tokenizer)}")
-            request["logit_bias"] = {token: float(value) for token, value in bias.items()}
-        return request | {"generation_config": json.dumps(generation)}
-
-    def _read_generation_defaults(self) -> dict[str, Any]:
-        path = self._folder / "generation_config.json"
-        defaults = json.loads(path.read_bytes()) if path.is_file() else {"eos_token_id": self._tokenizer.eos_token_id}
-        new_tokens = max(defaults.get("max_new_tokens") or 0, DEFAULT_NEW_TOKENS)
-        return defaults | {"use_cache": True, "max_new_tokens": new_tokens}
-
-    def _count_prompt_tokens(self, request: Mapping[str, Any]) -> int:
-        """Return the length of the prompt, or 0 if only the server can render it."""
-        if isinstance(request.get("prompt"), str):
-            if not (size := len(self._tokenizer(request["prompt"]).input_ids)):
-                raise ValueError("the prompt is empty")
-            return size
-        messages = request.get("messages", request.get("input"))
-        if messages is not None and not self._tokenizer.chat_template:
-            raise ValueError("this model has no chat template; use /v1/completions")
-        messages = [{"role": "user", "content": messages}] if isinstance(messages, str) else messages
-        texts = list(map(_remove_images, messages)) if isinstance(messages, list) else None
-        row = Row({"messages": texts, "tools": request.get("tools")}, "the request")
+        prompt = format.escape_results(request.prompt)
         try:
-            prompt = Prompt(tuple(read_messages(row, "messages", Notes())), tools=read_tools(row))
-        except DataError as error:
-            if "messages" in request:
-                raise ValueError(error.message) from error
-            return 0
-        options = {"tools": request.get("tools"), "add_generation_prompt": True}
-        options |= request.get("chat_template_kwargs", {})
-        with suppress(Exception):  # The server reports what the template rejects.
-            return len(self._tokenizer.apply_chat_template(list(prompt.prompt), return_dict=False, **options))
-        return 0
+            text = self._renderer.prompt_text(prompt)
+            # A marker that a client has typed would open an image in this machine's cache.
+            if not set(list_digests(text)) <= request.images.keys():
+                raise RequestError("a text of the request contains the marker of an image; send it as an image_url")
+            return text, self._renderer.prompt_ids([prompt])[0]
+        except FairleadError as error:
+            raise RequestError(error.message) from error
 
-    @contextmanager
-    def parse_tool_calls(self) -> Iterator[None]:
-        """Make the transformers server parse replies with this model's syntax. It knows only a few families."""
-        from transformers.cli.serving import chat_completion, response, utils
+    def _read_controls(self, options: Mapping[str, Any]) -> Controls:
+        bias = {token: value for token, value in options.get("logit_bias", {}).items() if value}
+        if not all(token.isdecimal() and len(token) < 10 and int(token) < self._vocab_size for token in bias):
+            raise RequestError(f"the keys of logit_bias must be token IDs below {self._vocab_size}")
+        return Controls(
+            logit_bias={int(token): float(value) for token, value in bias.items()},
+            num_alternatives=options.get("top_logprobs", 0) if options.get("logprobs") else None,
+            **{name: options[name] for name in PENALTIES if name in options},
+        )
 
-        with ExitStack() as stack:
-            stack.callback(setattr, utils, "get_response_template", utils.get_response_template)
-            utils.get_response_template = partial(self._find_response_template, utils.get_response_template)
-            modules: tuple[Any, ...] = (chat_completion, response)
-            for module in modules:
-                stack.callback(setattr, module, "parse_assistant_message", module.parse_assistant_message)
-                module.parse_assistant_message = partial(self._parse_reply, module.parse_assistant_message)
-            yield
+    # --- Replies ---
 
-    def _find_response_template(self, find: Any, processor: Any, model: Any) -> Any:
-        """transformers assumes a family's usual chat template. With another one, it would return the prompt too."""
-        template = find(processor, model)
-        anchors = (template or {}).get("start_anchor")
-        if not anchors or self._renderer is None:
-            return template
-        prompt = self._tokenizer.decode(list(self._renderer.prompt_ids([Prompt("Hello.")])[0]))
-        anchors = [anchors] if isinstance(anchors, str) else anchors
-        return template if any(anchor in prompt for anchor in anchors) else None
+    def _read_choice(self, prepared: _Prepared, response: SampledTokens) -> Choice:
+        request, sample = prepared.request, prepared.sample
+        sampling = sample.adapt(prepared.draws.sampling)
+        turn = build_rollout(self._renderer, sampling, request.prompt, sample.prompt, response)
+        if request.raw_prompt is None:
+            call_ids = iter(lambda: secrets.token_hex(5)[:9], "")  # Mistral's templates require nine characters.
+            return read_choice(request, request.prompt, turn, response, prepared.format, call_ids)
 
-    def _parse_reply(self, parse: Any, processor: Any, model: Any, ids: Any, **options: Any) -> tuple[Any, Any, Any]:
-        """Return the content, the reasoning and the tool calls of a reply."""
-        from transformers.cli.serving.utils import ToolCall
+        text = self._continue_text(sample.prompt, response.ids)
+        text = text[: min((text.index(stop) for stop in request.stop if stop in text), default=None)]
+        reason = "stop" if turn.finished else "length"
+        logprobs = describe_tokens(self._renderer, response) if request.options.get("logprobs") else ()
+        return Choice({"role": "assistant", "content": text}, reason, sample.prompt, response.ids, logprobs)
 
-        renderer = self._renderer
-        tools = options.get("tools")
-        if renderer is not None and self._syntax is not None and tools:
-            text = self._tokenizer.decode([token for token in map(int, ids) if token != renderer.eos])
-            before, calls = self._syntax.parse(text, tools)
-            is_opened = renderer.reasoning_format.is_opened_by(self._tokenizer.decode(options["input_ids"][0]))
-            content = renderer.text(self._tokenizer.encode(before, add_special_tokens=False))
-            parts = renderer.reasoning_format.split(content, is_opened=is_opened)
-            reasoning, content = (parts.reasoning.strip(), parts.answer) if parts else (None, content)
-            parsed = [ToolCall(call.name, json.dumps(call.arguments, ensure_ascii=False)) for call in calls]
-            return content.strip(), reasoning, parsed or None
-        try:
-            return parse(processor, model, ids, **options)
-        except (ValueError, KeyError, TypeError):  # The model wrote a malformed call.
-            return options["cleaned_content"], None, None
+    def _read_unfinished(self, prepared: _Prepared, ids: Sequence[int]) -> tuple[str, str]:
+        """Return the beginnings of the reasoning and of the content that the finished reply is certain to have."""
+        request = prepared.request
+        if request.raw_prompt is not None:
+            return "", cut_unsettled(self._continue_text(prepared.sample.prompt, ids), request.stop)
+        text = cut_unsettled(self._renderer.text(ids), request.stop)
+        # As in `build_rollout`, only the white space after a prefill is part of the reply.
+        text = text if is_prefilled(request.messages) else text.lstrip()
+        return split_unfinished(self._renderer, text, is_opened=prepared.is_opened)
 
-
-def _require_objects(messages: Any) -> list[dict[str, Any]]:
-    if not isinstance(messages, list) or not messages or not all(isinstance(message, dict) for message in messages):
-        raise ValueError("messages must be a non-empty list of objects")
-    return messages
-
-
-def _clean_message(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Remove the empty fields that a client sends when it repeats an earlier reply, and rename `developer`."""
-    cleaned = {key: value for key, value in message.items() if value not in (None, [])}
-    for call in cleaned.get("tool_calls", ()):
-        call["function"]["arguments"] = call["function"].get("arguments") or "{}"
-    return cleaned | ({"role": "system"} if cleaned.get("role") == "developer" else {})
-
-
-def _remove_images(message: Any) -> Any:
-    """Keep only the text of a message. The reader of data files would store its images, or open their paths."""
-    if not isinstance(message, Mapping):
-        return message
-    kept = {name: value for name, value in message.items() if name in _MESSAGE_FIELDS}
-    if isinstance(kept.get("content"), list):
-        kept["content"] = [part for part in kept["content"] if part["type"] not in PART_TYPES]
-    return kept
-
-
-def _iter_parts(messages: Any) -> Iterator[dict[str, Any]]:
-    """Yield the typed parts of `messages`, or of the `input` of the Responses API."""
-    for item in messages if isinstance(messages, list) else ():
-        if "role" in item or item.get("type") in ("function_call", "function_call_output", "reasoning"):
-            for name in ("content", "output"):
-                yield from item[name] if isinstance(item.get(name), list) else ()
-        else:
-            yield item
+    def _continue_text(self, prompt: Sequence[int], ids: Sequence[int]) -> str:
+        """Decode tokens after the end of their prompt, because some tokenizers drop the space that begins a text."""
+        before = self._renderer.text(prompt[-1:])
+        text = self._renderer.text([*prompt[-1:], *ids])
+        return text.removeprefix(before) if text.startswith(before) else self._renderer.text(ids)

@@ -13,9 +13,9 @@ from typing import Any
 from urllib.request import getproxies, proxy_bypass
 
 from fairlead.errors import ConfigError, TrainingError, describe_error
-from fairlead.rollout.agents.chat_api import REPLACED_OPTIONS, ChatRequest
 from fairlead.rollout.agents.endpoint import AgentEndpoint
 from fairlead.rollout.episodes.metrics import count_turns
+from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.rewards.calls import schedule_awaitable
 from fairlead.rollout.settings import AGENT_CONCURRENCY, AGENT_HOST, AGENT_TIMEOUT
 from fairlead.types import FAILURES, Sampling
@@ -25,6 +25,19 @@ from fairlead.utils.threads import start_thread
 
 FILES_PER_EPISODE = 8
 """Both ends of an episode's connection are in this process, and its agent may open more."""
+REPLACED_OPTIONS: dict[str, object] = {
+    "temperature": None,
+    "top_p": None,
+    "top_k": None,
+    "seed": None,
+    "min_p": 0,
+    "frequency_penalty": 0,
+    "presence_penalty": 0,
+    "repetition_penalty": 1,
+}
+"""The run samples with its own settings instead of these, because its loss is the gradient for that distribution.
+Each has the value that asks for nothing, if there is one.
+"""
 
 
 class Agent:

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import DataError
-from fairlead.rollout.agents.chat_api import ChatRequest
 from fairlead.rollout.episodes.turn_format import TurnFormat
+from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.types import Insert, Message, Rollout
 
 
@@ -60,12 +60,7 @@ def encode_request(request: ChatRequest, answered: Sequence[Call], renderer: Ren
         with suppress(DataError):  # The template may accept the messages in their real context.
             return Call(request, _continue_tokens(parent, request, renderer, format), parent, len(answered))
 
-    # A zero-width space keeps the text of a result from becoming a control token.
-    messages = [
-        each | {"content": format.escape(each["content"], "\u200b")} if each["role"] == "tool" else each
-        for each in request.messages
-    ]
-    (ids,) = renderer.prompt_ids([replace(request.prompt, prompt=tuple(messages))])
+    (ids,) = renderer.prompt_ids([format.escape_results(request.prompt)])
     return Call(request, ids, None, len(answered))
 
 

@@ -6,17 +6,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from itertools import count
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.agents import conversations
-from fairlead.rollout.agents.chat_api import ChatRequest, Choice, RequestError
 from fairlead.rollout.agents.conversations import Call
 from fairlead.rollout.engines.logits import SampledTokens, build_rollout
 from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import Task, join_turns
+from fairlead.rollout.protocol.fields import RequestError
+from fairlead.rollout.protocol.replies import Choice, read_choice
+from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.types import Episode, Message, Rollout, Sampling, Tools
 
 RANDOM_ITEMS = 2**48
@@ -144,8 +147,13 @@ class Session:
         if self.is_over:  # The agent has not waited for this turn, so it had no effect on the score.
             return
         call.turn = build_rollout(settings.renderer, request.adapt(settings.sampling), prompt, request.prompt, response)
-        call.reply = self._read_reply(call, call.turn, is_stopped=response.stopped)
-        call.can_continue &= not response.stopped
+        first = conversations.count_tool_calls(self._answered)["calls"] + 1
+        call_ids = (f"call{number:05d}" for number in count(first))
+        format = settings.open_format(call.request.tools)
+        choice = read_choice(call.request, call.root.request.prompt, call.turn, response, format, call_ids)
+        call.reply = choice.message
+        call.can_continue = choice.is_whole
+        self._is_malformed = choice.is_malformed
         self._answered.append(call)
         self.idle_items[request.item] = call.ids
         self._num_tokens += len(response.ids)
@@ -153,30 +161,9 @@ class Session:
         if not call.turn.finished and limit != call.request.max_tokens:
             is_full = len(call.ids) >= settings.renderer.max_length and self._num_tokens < self.task.limit
             self.ending = self.ending or ("max_length" if is_full else "max_new_tokens")
-        reason = "tool_calls" if "tool_calls" in call.reply else "stop" if call.turn.finished else "length"
-        wants_texts = call.request.options.get("logprobs")
-        texts = [settings.renderer.tokenizer.decode([token]) for token in response.ids if wants_texts]
-        waiting.choices[call] = Choice(call.reply, reason, call.prompt_ids, response.ids, response.logprobs, texts)
+        waiting.choices[call] = choice
         if len(waiting.choices) == len(waiting.calls):
             waiting.reply.set_result([waiting.choices[each] for each in waiting.calls])
-
-    def _read_reply(self, call: Call, turn: Rollout, *, is_stopped: bool) -> Message:
-        format = self._settings.open_format(call.request.tools)
-        prompt = call.root.request.prompt
-        message, tool_calls = format.read_turn(prompt, turn.response_ids, turn.finished)
-        self._is_malformed = tool_calls is None
-        if tool_calls:
-            if call.request.options.get("parallel_tool_calls") is False and len(tool_calls) > 1:
-                tool_calls = tool_calls[:1]
-                call.can_continue = False
-            first = conversations.count_tool_calls(self._answered)["calls"] + 1
-            message["tool_calls"] = [each.as_message_field(f"call{n:05d}") for n, each in enumerate(tool_calls, first)]
-        elif is_stopped:
-            reasoning, content = self._settings.renderer.split_reasoning(prompt, turn.text, finished=False)
-            message = Message(role="assistant", content=content)
-            if reasoning:
-                message["reasoning_content"] = reasoning
-        return message
 
     def end(self, failure: str = "") -> None:
         """Refuse the requests that are still open. A limit that was reached before a ``failure`` is its cause."""

@@ -16,12 +16,14 @@ from typing import Any
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import TrainingError
 from fairlead.rollout.agents.agent import Agent, build_failure_error, has_failed
-from fairlead.rollout.agents.chat_api import ChatRequest, Choice, RequestError
 from fairlead.rollout.agents.session import Session, SessionSettings
 from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import Patience, Task
+from fairlead.rollout.protocol.fields import RequestError
+from fairlead.rollout.protocol.replies import Choice
+from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.rewards.validate import require_finite
 from fairlead.rollout.rows import build_episode_fields
 from fairlead.types import Rollout, Sampling, Tools

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.ops.sampling import sample_tokens, token_uniforms
+from fairlead.rollout.engines.controls import Controller
 from fairlead.rollout.engines.draw_log import DrawLog
 from fairlead.rollout.engines.fixed_decoder import FixedDecoder
 from fairlead.rollout.engines.logits import (
@@ -73,7 +74,8 @@ class _Row:
     limit: int
     uniforms: Tensor
     """[max_new_tokens, 2] the random numbers that choose each token."""
-    response: SampledTokens = field(default_factory=SampledTokens)
+    response: SampledTokens
+    controller: Controller | None
 
 
 class ContinuousBatch:
@@ -103,6 +105,8 @@ class ContinuousBatch:
         self._rows: dict[int, _Row] = {}
         self._ended: dict[int, SampledTokens] = {}
         self._log = DrawLog()
+        self._waiting = deque[Request]()
+        self._interval = READ_EVERY if devices.is_accelerator(decoder.device) else 1
 
     @property
     def _slots(self) -> SlotDecoder:
@@ -114,8 +118,7 @@ class ContinuousBatch:
 
     def run(self, requests: Sequence[Request], advance: Advance) -> Iterator[dict[int, SampledTokens]]:
         """Yield the responses that have ended since the previous yield, by item."""
-        interval = READ_EVERY if devices.is_accelerator(self._decoder.device) else 1
-        for _ in self._decode(requests, interval, advance):
+        for _ in self._decode(requests, self._interval, advance):
             if self._ended and len(self._log) >= FLUSH_EVERY:
                 yield self._take_ended()
         yield self._take_ended()
@@ -125,10 +128,26 @@ class ContinuousBatch:
         for tokens in self._decode([request], 1, lambda _: None):
             yield tokens[0][0]
 
+    def follow(self, requests: Sequence[Request]) -> Generator[tuple[int, list[int]]]:
+        """Yield the number of steps and the items that have ended, whenever the host has read new tokens.
+
+        The requests bring their own responses. Between two yields, the caller may `add` requests.
+        """
+        for tokens in self._decode(requests, self._interval, lambda _: None):
+            ended = self._take_ended() if self._ended or len(self._log) >= FLUSH_EVERY else {}
+            for item in ended:
+                del self._requests[item]
+            yield len(tokens), list(ended)
+
+    def add(self, request: Request) -> None:
+        """Let a request take the next free slot. This needs a `SlotDecoder`."""
+        self._requests[request.item] = request
+        self._waiting.append(request)
+
     def _decode(self, requests: Sequence[Request], interval: int, advance: Advance) -> Iterator[list[list[int]]]:
         """Yield the tokens [steps, rows] of up to ``interval`` steps at a time, which run without the host waiting."""
         self._requests = {request.item: request for request in requests}
-        waiting = deque(requests)
+        waiting = self._waiting = deque(requests)
         draw = None
         steps_to_collect = COLLECT_EVERY
         logits = self._decoder.start(waiting)
@@ -209,9 +228,8 @@ class ContinuousBatch:
         self._log.flush()
         ended = self._ended
         self._ended = {}
-        for response in ended.values():  # A row keeps sampling until the host learns that it has ended.
-            for per_token in (response.logprobs, response.kept, response.values):
-                del per_token[len(response.ids) :]
+        for response in ended.values():
+            response.trim()
         return ended
 
     def _prepare_draws(self, items: Sequence[int]) -> Callable[[Tensor], Tensor]:
@@ -242,20 +260,32 @@ class ContinuousBatch:
         table = torch.cat([self._rows[item].uniforms for item in items])
         lengths = torch.tensor([len(response.ids) for response in responses], device=keyed_device)
         offsets = torch.arange(len(items), device=keyed_device) * sampling.max_new_tokens
+        shortest = torch.tensor([self._rows[item].sampling.min_new_tokens for item in items], device=keyed_device)
+        controllers = {row: each for row, item in enumerate(items) if (each := self._rows[item].controller)}
 
         def draw(logits: Tensor) -> Tensor:
             logits = logits[rows]
             if sampling.min_new_tokens and any(len(response.ids) < sampling.min_new_tokens for response in responses):
-                is_early = (lengths < sampling.min_new_tokens).to(device)
+                is_early = (lengths < shortest).to(device)
                 for end in self._renderer.ends:
                     logits[:, end].masked_fill_(is_early, -torch.inf)
+            for row, controller in controllers.items():
+                controller.adjust(logits[row])
+
+            untruncated = logits
             logits = process_logits(logits, sampling, (), 0)
             tokens, logprobs = sample_tokens(logits, table[offsets + lengths].t())
             lengths.add_(1)
 
+            if controllers:
+                sampled: list[int] = tokens.tolist()
+                reported = untruncated if sampling.top_k == 1 else logits  # A greedy token would always get 0.
+                for row, controller in controllers.items():
+                    controller.record(sampled[row], reported[row])
+
             values = None if self._value_head is None else self._value_head(self._slots.hidden[rows])
             self._log.add(responses, logprobs, values)
-            if is_truncated(sampling):
+            if draws.records_candidates and is_truncated(sampling):
                 self._log.add_candidates(responses, logits)
             return tokens
 
@@ -272,7 +302,14 @@ class ContinuousBatch:
         index = torch.arange(sampling.max_new_tokens, device=device) + used.to(device)[:, None]
         uniforms = token_uniforms(draws.key, keyed.to(device)[:, None].expand_as(index), index)
         for request, limit, own_uniforms in zip(requests, limits, uniforms.permute(1, 2, 0), strict=True):
-            strings = request.adapt(sampling).stop
-            stops = Stops(self._renderer, strings, 1) if strings else None
+            adapted = request.adapt(sampling)
+            response = request.response or SampledTokens()
+            stops = Stops(self._renderer, adapted.stop, 1) if adapted.stop else None
+            if stops is not None:
+                for token in response.ids:
+                    stops.add([0], [token])
+
+            controller = request.controls and Controller(request.controls, sampling, request.prompt, response)
             room = request.limit or sampling.max_new_tokens - request.used
-            self._rows[request.item] = _Row(sampling, stops, room, request.limit or limit, own_uniforms)
+            row = _Row(adapted, stops, room, request.limit or limit, own_uniforms, response, controller)
+            self._rows[request.item] = row

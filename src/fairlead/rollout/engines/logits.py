@@ -31,6 +31,17 @@ class SampledTokens:
     stopped: bool = False
     """Whether the last token completes a stop string."""
     values: list[float] = field(default_factory=list[float])
+    masks: list[bytes] = field(default_factory=list[bytes])
+    """With a grammar, the tokens that it allowed at each position. See `GrammarState.compute_mask`."""
+    is_broken: bool = False
+    """Whether the grammar's parser gave up, and ended the response."""
+    alternatives: list[list[tuple[int, float]]] = field(default_factory=list[list[tuple[int, float]]])
+    """If they were requested: the sampled token and then the most likely ones, each with its log-probability."""
+
+    def trim(self) -> None:
+        """Remove what was recorded after the last token. A row keeps sampling until the host reads its tokens."""
+        for per_token in (self.logprobs, self.kept, self.values, self.masks, self.alternatives):
+            del per_token[len(self.ids) :]
 
 
 def add_model_end_tokens(models: Models, renderer: Renderer) -> Renderer:

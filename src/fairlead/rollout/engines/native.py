@@ -136,7 +136,7 @@ class NativeSampler:
         def sample_continuously(slots: Sequence[int]) -> None:
             remaining = [request for request in by_length if request.item not in rollouts]
             capacity = max(len(request.prompt) + limit_of[request.item] for request in remaining)
-            decoder = self._open_decoder(network, len(slots), capacity)
+            decoder = open_slot_decoder(self._models, network, len(slots), capacity)
             batch = ContinuousBatch(decoder, self.renderer, longest, 0, self._get_value_head())
             for responses in batch.run(remaining, advance):
                 finish(responses)
@@ -173,7 +173,7 @@ class NativeSampler:
 
         def sample_continuously(slots: Sequence[int]) -> None:
             if requests := list_requests():
-                decoder = self._open_decoder(network, len(slots), turns.capacity)
+                decoder = open_slot_decoder(self._models, network, len(slots), turns.capacity)
                 keeps_cache = allows_kept_cache(self._models, network)
                 batch = ContinuousBatch(decoder, self.renderer, sampling, stream, None, turns, keeps_cache)
                 for _ in batch.run(requests, report):
@@ -204,11 +204,6 @@ class NativeSampler:
         is_shared = self._role == "policy" and "value" in models.roles and models.value_shares_trunk
         return models.heads["value"] if is_shared and models.full_precision else None
 
-    def _open_decoder(self, network: Any, num_slots: int, capacity: int) -> SlotDecoder:
-        uses_graphs = allows_cuda_graphs(self._models, network)
-        memory = _STATIC_MEMORY.get(self._models) if uses_graphs else None
-        return SlotDecoder(self._models, network, num_slots, capacity, uses_graphs=uses_graphs, memory=memory)
-
     def _sample_batch(
         self, network: Any, batch: Sequence[Request], key: int, sampling: Sampling, advance: Advance
     ) -> dict[int, SampledTokens]:
@@ -229,6 +224,13 @@ class NativeSampler:
         else:
             decoder = FixedDecoder(self._models, network, sampling.max_new_tokens)
         yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(Request(0, ids))
+
+
+def open_slot_decoder(models: Models, network: Any, num_slots: int, capacity: int) -> SlotDecoder:
+    """Return a decoder with the models' own cache and graphs, so only one may be in use at a time."""
+    uses_graphs = allows_cuda_graphs(models, network)
+    memory = _STATIC_MEMORY.get(models) if uses_graphs else None
+    return SlotDecoder(models, network, num_slots, capacity, uses_graphs=uses_graphs, memory=memory)
 
 
 @contextmanager

@@ -22,8 +22,10 @@ from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.lm_head import LogitTransform, last_logits
 from fairlead.models.roles import Models
 from fairlead.ops.attention import build_prompt_mask
+from fairlead.rollout.engines.controls import Controls
 from fairlead.rollout.engines.cuda_graphs import StepGraphs
 from fairlead.rollout.engines.kv_cache import STEPS
+from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.slots import (
     BAND,
     Band,
@@ -50,6 +52,8 @@ class Draws:
     key: int
     shift: int = 0
     """A request gets the random numbers of its item plus this."""
+    records_candidates: bool = True
+    """Whether responses get `SampledTokens.kept`, which only training needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +75,14 @@ class Request:
     """Stop strings in addition to those of the sampling settings."""
     cached: int | None = None
     """If set, only this many tokens at the start of the prompt are those of the item's previous turn."""
+    controls: Controls | None = None
+    response: SampledTokens | None = None
+    """If set, the tokens are added to this object. Those that it already has must be the end of the prompt."""
 
     def adapt(self, sampling: Sampling) -> Sampling:
-        """Return the sampling settings with this request's stop strings."""
+        """Return the sampling settings with this request's stop strings. A grammar decides when the response ends."""
+        if self.controls is not None and self.controls.grammar is not None:
+            sampling = replace(sampling, min_new_tokens=0)
         return replace(sampling, stop=(*sampling.stop, *self.stop)) if self.stop else sampling
 
     @property
@@ -140,6 +149,10 @@ class SlotDecoder:
     @property
     def items(self) -> list[int]:
         return [row.item for row in self._rows]
+
+    @property
+    def cache_bytes(self) -> int:
+        return self._cache.num_bytes
 
     def start(self, waiting: deque[Request]) -> Tensor:
         """Fill the slots from the front of ``waiting``, and return the logits [R, V] after the prompts."""

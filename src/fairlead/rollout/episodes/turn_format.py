@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
@@ -27,16 +28,16 @@ class TurnFormat:
     """The turns of one template. With ``tools``, raises ConfigError unless a call and its result can be written."""
 
     def __init__(self, renderer: Renderer, tools: Tools) -> None:
-        self._renderer = renderer
+        self.renderer = renderer
         tokenizer = renderer.tokenizer
-        self._syntax = find_call_syntax(renderer) if tools else None
+        self.syntax = find_call_syntax(renderer) if tools else None
         self._ends, self._marks = (
             re.compile("|".join(map(re.escape, tokenizer.convert_ids_to_tokens(sorted(ids)))))
             for ids in (renderer.ends, renderer.structural)
         )
         added = [text for text in map(str, tokenizer.added_tokens_decoder.values()) if len(text.strip()) > 1]
         self._control = re.compile(rf"(?=(?:{'|'.join(re.escape(text.strip()) for text in added) or '(?!)'})).", re.S)
-        if tools and not (self._syntax and self._can_write_results(tools)):
+        if tools and not (self.syntax and self._can_write_results(tools)):
             raise ConfigError(
                 f"the template ({renderer.template}) cannot write a tool call and its result in a form that can be "
                 "read back",
@@ -50,22 +51,22 @@ class TurnFormat:
             ids = self.write_replies(Prompt("", tools=tools), [call], [build_tool_message(call, "Walnut")])
         except DataError:
             return False
-        return "Walnut" in self._renderer.tokenizer.decode(ids)
+        return "Walnut" in self.renderer.tokenizer.decode(ids)
 
     def read_turn(self, prompt: Prompt, ids: Sequence[int], finished: bool) -> tuple[Message, list[ToolCall] | None]:
         """Return a turn as a message, and its calls. They are None if the turn tries to call a tool and fails."""
-        renderer = self._renderer
-        text = self._renderer.decode(ids)
+        renderer = self.renderer
+        text = self.renderer.decode(ids)
         calls: list[ToolCall] | None = []
-        if self._syntax is not None and prompt.tools and finished:
+        if self.syntax is not None and prompt.tools and finished:
             raw = renderer.tokenizer.decode([token for token in ids if token != renderer.eos])
             *reasoning, answer = raw.rpartition(renderer.reasoning_format.tags[1])
-            before, calls = self._syntax.parse(answer, prompt.tools)
+            before, calls = self.syntax.parse(answer, prompt.tools)
             if calls:
                 text = renderer.decode(
                     renderer.tokenizer.encode("".join([*reasoning, before]), add_special_tokens=False)
                 )
-            elif self._syntax.has_marker(answer):
+            elif self.syntax.has_marker(answer):
                 calls = None
         thoughts, content = renderer.split_reasoning(prompt, text, finished=finished)
         message = Message(role="assistant", content=content)
@@ -98,13 +99,21 @@ class TurnFormat:
             turn["content"] = ""
             turn["tool_calls"] = stand_ins
         conversation = Prompt((question, turn, *escaped), tools=prompt.tools if calls else ())
-        text = self._renderer.prompt_text(conversation, with_end_tokens=True).partition(_MARKER)[2]
+        text = self.renderer.prompt_text(conversation, with_end_tokens=True).partition(_MARKER)[2]
         # Some templates end only the last turn with the token at which sampling stops.
         if (end := self._ends.search(text) or self._marks.search(text)) is None:
             raise DataError("the template does not end the assistant's turn with a special token")
         pieces = [end[0], *text[end.end() :].split(_BREAK)]
-        encoded = self._renderer.piece_ids([(piece, before) for before, piece in pairwise(pieces)])
+        encoded = self.renderer.piece_ids([(piece, before) for before, piece in pairwise(pieces)])
         return tuple(token for ids in encoded for token in ids)
+
+    def escape_results(self, prompt: Prompt) -> Prompt:
+        """Return a prompt to render whole, in which a zero-width space keeps results from having control tokens."""
+        turns = [
+            each | {"content": self.escape(each["content"], "\u200b")} if each["role"] == "tool" else each
+            for each in to_turns(prompt.prompt)
+        ]
+        return replace(prompt, prompt=tuple(turns))
 
     def escape(self, text: str, separator: str = _BREAK) -> str:
         """Put ``separator`` after the first character of every added token, and replace what cannot be encoded."""

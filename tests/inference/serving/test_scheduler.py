@@ -1,0 +1,128 @@
+"""Many clients, a client that disconnects, and batches that have to start again."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import openai
+import pytest
+import torch
+from tests.episodes import build_models, user
+from tests.inference.serving.servers import open_server
+from tests.tiny import build_tiny_base, build_tiny_tokenizer
+
+from fairlead.data.rendering.render import Renderer
+from fairlead.inference.serving import scheduler
+from fairlead.inference.serving.served import ServedModel
+from fairlead.rollout.engines.slot_decoder import SlotDecoder
+from fairlead.utils import devices
+
+NEVER_END = {str(build_tiny_tokenizer().eos_token_id): -100}
+
+
+def build_model(*, can_join=True, context_length=256):
+    models = build_models(build_tiny_base(dtype=torch.float64, context_length=context_length))
+    if not can_join:
+        models.fast_paths.disable("continuous_batching", "the test uses the fallback", quiet=True)
+    return ServedModel(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=context_length))
+
+
+def ask(client, number):
+    """The requests differ in their lengths and settings, and some have state that a new batch must restore."""
+    options = [{}, {"temperature": 1.5, "frequency_penalty": 1, "logprobs": True}, {"stop": "e", "top_p": 0.5}]
+    messages = [user("the lamp " * (1 + number % 7))]
+    reply = client.chat.completions.create(
+        model="m", messages=messages, seed=number, max_tokens=10 + 3 * number, **options[number % 3]
+    )
+    (choice,) = reply.choices
+    return choice.message.content, [
+        round(each.logprob, 3) for each in choice.logprobs.content
+    ] if choice.logprobs else []
+
+
+def ask_together(client, count=20):
+    with ThreadPoolExecutor(count) as pool:
+        return list(pool.map(lambda number: ask(client, number), range(count)))
+
+
+@pytest.fixture(scope="module")
+def alone():
+    with open_server(build_model()) as client:
+        return [ask(client, number) for number in range(20)]
+
+
+@pytest.fixture
+def sizes(monkeypatch):
+    """The number of rows of each decoding step."""
+    sizes, step = [], SlotDecoder.step
+    monkeypatch.setattr(SlotDecoder, "step", lambda self, ids, *rest: sizes.append(len(ids)) or step(self, ids, *rest))
+    return sizes
+
+
+@pytest.mark.parametrize("can_join", [True, False])
+@pytest.mark.parametrize("is_accelerator", [False, True])
+def test_many_clients_get_the_replies_that_they_would_get_alone(alone, monkeypatch, sizes, can_join, is_accelerator):
+    monkeypatch.setattr(scheduler, "MIN_CAPACITY", 8)
+    monkeypatch.setattr(scheduler, "MIN_SLOTS", 2)
+    monkeypatch.setattr(scheduler, "MAX_SLOTS", 8)
+    monkeypatch.setattr(scheduler, "FIXED_STEPS", 16)
+    if is_accelerator:  # The host then reads the tokens of several steps at once.
+        monkeypatch.setattr("fairlead.rollout.engines.continuous.devices", _Accelerator())
+    with open_server(build_model(can_join=can_join)) as client:
+        assert ask_together(client) == alone
+    assert not can_join or 2 < max(sizes) <= 8
+
+
+class _Accelerator:
+    get_float64_device = staticmethod(devices.get_float64_device)
+    is_accelerator = staticmethod(lambda _: True)
+
+
+def test_the_cache_stays_within_the_free_memory(alone, monkeypatch):
+    token_bytes = 2 * 2 * 32 * 8  # Keys and values of two layers, of width 32, in float64.
+    monkeypatch.setattr(scheduler, "MIN_CAPACITY", 8)
+    monkeypatch.setattr(devices, "read_memory", lambda _: (2 * 300 * token_bytes, 0))
+    opened, open_decoder = [], scheduler.open_slot_decoder
+    monkeypatch.setattr(scheduler, "open_slot_decoder", lambda *each: opened.append(each[2:]) or open_decoder(*each))
+    with open_server(build_model()) as client:
+        assert ask_together(client) == alone
+    assert max(slots * capacity for slots, capacity in opened) <= 300 and max(opened)[0] > 1
+
+
+def test_a_client_that_disconnects_frees_its_slot(sizes):
+    model = build_model(context_length=100_000)
+    request = {"model": "m", "messages": [user("a")], "max_tokens": 90_000, "logit_bias": NEVER_END}
+    with open_server(model) as client:
+        with client.chat.completions.create(**request, stream=True) as stream:
+            next(stream)
+        with pytest.raises(openai.APITimeoutError):
+            client.chat.completions.create(**request, timeout=0.2)
+
+        deadline = time.monotonic() + 20
+        while model.scheduler._jobs and time.monotonic() < deadline:
+            time.sleep(0.01)
+        sizes.clear()
+        assert client.chat.completions.create(**request | {"max_tokens": 5}).usage.completion_tokens == 5
+    assert sizes == [1] * 4
+
+
+@pytest.mark.parametrize(
+    ("error", "reported", "message"),
+    [
+        (torch.OutOfMemoryError("CUDA out of memory"), openai.BadRequestError, "too little memory"),
+        (IndexError("a defect"), openai.InternalServerError, "a defect"),
+    ],
+)
+def test_a_request_that_fails_does_not_affect_the_others(alone, monkeypatch, error, reported, message):
+    read_prompts = SlotDecoder._read_prompts
+
+    def fail_on_long_prompts(self, prompts, *rest):
+        if max(map(len, prompts)) > 150:
+            raise error
+        return read_prompts(self, prompts, *rest)
+
+    monkeypatch.setattr(SlotDecoder, "_read_prompts", fail_on_long_prompts)
+    with open_server(build_model()) as client, ThreadPoolExecutor() as pool:
+        others = pool.submit(ask_together, client)
+        with pytest.raises(reported, match=message):
+            client.chat.completions.create(model="m", messages=[user("~" * 170)])
+        assert others.result() == alone
