@@ -14,13 +14,13 @@ from fairlead.errors import ModelError
 from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.images.markers import has_image_ids
 from fairlead.models.architecture import get_max_positions
-from fairlead.models.saving.save import SAMPLING
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.engines.native import NativeSampler, decoding
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
-from fairlead.types import Message, Prompt, Rollout, Sampling
+from fairlead.rollout.policy import choose_sampling
+from fairlead.types import Message, Prompt, Rollout
 
 MAX_TURNS = 10
 """The most turns that a model gets for one message, if it keeps calling tools."""
@@ -83,22 +83,6 @@ class ChatSession:
             self._network = self._decoding.enter_context(decoding(self._models, "policy"))
             yield self
 
-    def sampling(self, given: Mapping[str, Any], longest: int) -> Sampling:
-        """Return the sampling settings. ``given`` overrides the model's generation config, which overrides the
-        defaults.
-
-        A temperature of 0 means greedy decoding.
-        """
-        config = getattr(self._models.causal, "generation_config", None)
-        defaults = SAMPLING | {"top_k": 0}
-        from_model = (
-            {name: getattr(config, name, None) for name in defaults} if getattr(config, "do_sample", None) else {}
-        )
-        settings = defaults | {name: value for name, value in from_model.items() if value is not None} | dict(given)
-        if not settings["temperature"]:
-            settings |= {"temperature": 1.0, "top_k": 1, "top_p": 1.0}
-        return Sampling(longest, float(settings["temperature"]), int(settings["top_k"]), float(settings["top_p"]))
-
     def answer(self, given: Mapping[str, Any], longest: int, seed: int) -> Generator[ChatResponse]:
         """Yield the response after each token. It is added to the conversation when it ends or is interrupted.
 
@@ -133,9 +117,8 @@ class ChatSession:
             self._network = self._decoding.enter_context(decoding(self._models, "policy"))
         longest = min(longest, self._context_length - len(ids))
         response = ChatResponse(prompt, ids)
-        stream = self._sampler.stream(
-            self._network, prompt, sampling=self.sampling(given, longest), key=(seed, "chat", len(self.turns))
-        )
+        sampling = choose_sampling(self._models, given, longest)
+        stream = self._sampler.stream(self._network, prompt, sampling=sampling, key=(seed, "chat", len(self.turns)))
         try:
             for token in stream:
                 response.ids.append(token)
