@@ -137,9 +137,9 @@ def build_readout(network: Network, hidden: Tensor) -> Readout:
     return Readout(hidden, layer.weight, bias=layer.bias, low_rank=low_rank, scale=transform.scale, cap=transform.cap)
 
 
-def unpack_support(support: Support | None) -> tuple[Tensor, Tensor, Tensor] | None:
+def unpack_support(support: Support | None) -> tuple[Tensor, ...] | None:
     """Convert a `Support` to the tuple that the functions in `ops` accept."""
-    return None if support is None else (support.kept, support.counts, support.banned)
+    return None if support is None else tuple(support.tensors().values())
 
 
 def _unwrap_head(head: Any) -> tuple[Any, Any | None]:

@@ -11,6 +11,7 @@ from torch import Tensor
 from fairlead.ops import onednn
 from fairlead.ops.convert import to_list
 from fairlead.ops.half_precision import add_matmul, at_least_fp32, matmul_fp32
+from fairlead.ops.sampling import unpack_masks
 
 CHUNK_ELEMENTS = 1 << 22
 """The number of logits per chunk (16 MB in fp32)."""
@@ -23,9 +24,10 @@ GPU_CHUNK_FACTOR = 16
 then too large to be kept for the backward pass.
 """
 
-Support = tuple[Tensor, Tensor, Tensor]
+Support = tuple[Tensor, ...]
 """The tokens that each row could sample: the concatenated token IDs [M], the number of IDs per row [N] (0 means the
-whole vocabulary), and the banned IDs [N] or [N, E] (-1 means none).
+whole vocabulary), and the banned IDs [N] or [N, E] (-1 means none). With a grammar, these are followed by its distinct
+bit masks [K, V / 8], and the index of each row's mask [N] (-1 means none).
 """
 
 
@@ -348,15 +350,17 @@ class _Allowed(NamedTuple):
     """[N] bool mask of the rows that are limited to their ``kept`` tokens, or None if there are no such rows."""
     banned: Tensor
     """[N] or [N, E]"""
+    masks: Tensor | None = None
+    mask_ids: Tensor | None = None
 
     @classmethod
     def of(cls, support: Support | None) -> _Allowed | None:
         if support is None:
             return None
-        kept, counts, banned = support
+        kept, counts, *others = support
         index = torch.arange(len(counts), device=counts.device)
         rows = torch.repeat_interleave(index, counts, output_size=len(kept))
-        return cls(rows, kept, [0, *to_list(counts.cumsum(0))], counts > 0 if len(kept) else None, banned)
+        return cls(rows, kept, [0, *to_list(counts.cumsum(0))], counts > 0 if len(kept) else None, *others)
 
 
 def _restrict(logits: Tensor, chunk: slice, allowed: _Allowed | None) -> Tensor:
@@ -371,6 +375,10 @@ def _restrict(logits: Tensor, chunk: slice, allowed: _Allowed | None) -> Tensor:
         values = logits[rows, kept]
         logits.masked_fill_(allowed.truncated[chunk, None], -torch.inf)
         logits[rows, kept] = values
+    if allowed.masks is not None and allowed.mask_ids is not None:
+        ids = allowed.mask_ids[chunk]
+        is_allowed = unpack_masks(allowed.masks[ids], logits.shape[1]) | (ids < 0)[:, None]
+        logits.masked_fill_(~is_allowed, -torch.inf)
     banned = allowed.banned[chunk]
     banned = banned.view(len(banned), -1)
     column = banned.clamp(min=0)

@@ -25,14 +25,20 @@ class Support:
     """[N] the number of IDs in ``kept`` for each position. 0 means the whole vocabulary."""
     banned: Tensor
     """[N] or [N, E] tokens that could not be sampled. -1 means none."""
+    masks: Tensor | None = None
+    """[K, V / 8] uint8: the distinct sets of tokens that a grammar allowed, with one bit per token."""
+    mask_ids: Tensor | None = None
+    """[N] the row of ``masks`` for each position. -1 means that no grammar applied."""
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the fields that are set, in their order."""
+        return {each.name: value for each in fields(self) if (value := getattr(self, each.name)) is not None}
 
     def to(self, device: torch.device, *, non_blocking: bool = False) -> Support:
-        return Support(
-            *(tensor.to(device, non_blocking=non_blocking) for tensor in (self.kept, self.counts, self.banned))
-        )
+        return Support(*(tensor.to(device, non_blocking=non_blocking) for tensor in self.tensors().values()))
 
     def pin_memory(self) -> Support:
-        return Support(self.kept.pin_memory(), self.counts.pin_memory(), self.banned.pin_memory())
+        return Support(*(tensor.pin_memory() for tensor in self.tensors().values()))
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -68,6 +68,8 @@ class Episode:
     get_reward: Callable[[], Any] | None = field(default=None, compare=False)
     score: float | None = None
     """The score that the agent returned."""
+    metrics: Mapping[str, float] = field(default_factory=dict[str, float])
+    """The numbers that the agent returned in addition to its score."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +108,8 @@ class Rollout:
     episode: Episode | None = None
     reply_start: int | None = field(default=None, compare=False)
     """Where the reasoning ends in ``text``, if that is known without the template that the response was sampled in."""
+    masks: tuple[bytes, ...] | None = None
+    """The tokens that a grammar allowed at each position, with one bit per token. An empty mask allows all."""
 
 
 @dataclass(frozen=True, slots=True)
