@@ -234,7 +234,7 @@ IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}
 REFUSED = {
     "logit_bias=": {"logit_bias": {"3": 5}},
     "top_logprobs=2": {"logprobs": True, "top_logprobs": 2},
-    'tool_choice="required"': {"tool_choice": "required"},
+    "has no such tool": {"tool_choice": "required"},
     "guided_regex=": {"extra_body": {"guided_regex": "a+"}},
     "max_tokens must be a positive integer, got 0": {"max_tokens": 0},
     "stop must be": {"stop": [""]},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 
 import torch
@@ -82,17 +82,13 @@ class Experience:
         """Flatten the round into the named tensors that are stored on disk."""
         prompts = [tree.prompt for tree in self.trees]
         responses = [r for tree in self.trees for r in tree.responses]
-        support = {} if self.support is None else {
-            "support/kept": self.support.kept,
-            "support/counts": self.support.counts,
-            "support/banned": self.support.banned,
-        }  # fmt: skip
+        support = {} if self.support is None else self.support.tensors()
         return {
             **{f"token/{name}": torch.cat(values) for name, values in self.tokens.items()},
             **{f"part/{name}": values for name, values in self.parts.items()},
             **{f"adjustment/{name}": values for name, values in self.adjustments.items()},
             **{f"measured/{name}": torch.tensor(value, dtype=torch.float64) for name, value in self.measured.items()},
-            **support,
+            **{f"support/{name}": values for name, values in support.items()},
             **_flatten_inserts([inserts for tree in self.trees for inserts in tree.inserts]),
             "prompt_ids": torch.tensor(list(chain(*prompts))),
             "prompt_lengths": torch.tensor([len(ids) for ids in prompts]),
@@ -175,21 +171,42 @@ def concatenate(parts: Sequence[Experience]) -> Experience:
 
 
 def _concatenate_supports(parts: Sequence[Experience]) -> Support | None:
-    example = next((part.support for part in parts if part.support is not None), None)
-    if example is None:
+    if all(part.support is None for part in parts):
         return None
-    supports = [part.support or _build_full_support(sum(part.lengths), example) for part in parts]
+    supports = [part.support or _build_full_support(sum(part.lengths)) for part in parts]
+    shape = max(support.banned.shape[1:] for support in supports)
+    # A share in which no token was banned has one column, whatever the number of end tokens is.
+    banned = [
+        each.banned[:, None].expand(-1, *shape) if each.banned.dim() <= len(shape) else each.banned for each in supports
+    ]
     return Support(
         torch.cat([support.kept for support in supports]),
         torch.cat([support.counts for support in supports]),
-        torch.cat([support.banned for support in supports]),
+        torch.cat(banned),
+        *_index_masks([mask for support in supports for mask in _list_masks(support)]),
     )
 
 
-def _build_full_support(num_tokens: int, like: Support) -> Support:
-    """Return a support that allows the whole vocabulary and can be concatenated with ``like``."""
-    banned = torch.full((num_tokens, *like.banned.shape[1:]), -1)
-    return Support(torch.zeros(0, dtype=torch.long), torch.zeros(num_tokens, dtype=torch.long), banned)
+def _list_masks(support: Support) -> list[bytes]:
+    if support.masks is None or support.mask_ids is None:
+        return [b""] * len(support.counts)
+    distinct = [*(row.numpy().tobytes() for row in support.masks), b""]
+    return [distinct[index] for index in support.mask_ids.tolist()]
+
+
+def _index_masks(masks: Sequence[bytes]) -> tuple[Tensor, ...]:
+    """Return `Support.masks` and `Support.mask_ids`, or nothing if no position has a mask."""
+    distinct = {mask: index for index, mask in enumerate(dict.fromkeys(filter(None, masks)))}
+    if not distinct:
+        return ()
+    table = torch.frombuffer(bytearray().join(distinct), dtype=torch.uint8).view(len(distinct), -1).clone()
+    return table, torch.tensor([distinct.get(mask, -1) for mask in masks])
+
+
+def _build_full_support(num_tokens: int) -> Support:
+    """Return a support that allows the whole vocabulary."""
+    counts = torch.zeros(num_tokens, dtype=torch.long)
+    return Support(torch.zeros(0, dtype=torch.long), counts, counts - 1)
 
 
 def group_by_prompt(rollouts: Sequence[Rollout], num_samples: int) -> list[Tree]:
@@ -213,7 +230,7 @@ def _build_tree(group: Sequence[Rollout]) -> Tree:
 
 def support_of(rollouts: Sequence[Rollout]) -> Support | None:
     """Return the tokens that could be sampled at each position, or None if that was always the whole vocabulary."""
-    if all(rollout.kept is None and rollout.banned is None for rollout in rollouts):
+    if all(rollout.kept is None and rollout.banned is None and rollout.masks is None for rollout in rollouts):
         return None
     kept: list[tuple[int, ...]] = []
     banned: list[int] = []
@@ -228,7 +245,15 @@ def support_of(rollouts: Sequence[Rollout]) -> Support | None:
         torch.tensor(list(chain(*kept)), dtype=torch.long),
         torch.tensor(list(map(len, kept))),
         torch.tensor(banned) if num_eos == 1 else torch.tensor(banned).view(-1, num_eos),
+        *_index_masks([mask for each in rollouts for mask in each.masks or [b""] * len(each.response_ids)]),
     )
+
+
+def list_mask_ids(support: Support | None, lengths: Sequence[int]) -> list[tuple[int, ...]]:
+    """Return each response's `Support.mask_ids`. Equal tokens have other probabilities under another grammar."""
+    if support is None or support.mask_ids is None:
+        return [()] * len(lengths)
+    return [tuple(ids.tolist()) for ids in support.mask_ids.split(list(lengths))]
 
 
 def select_support(support: Support | None, lengths: Sequence[int], responses: Sequence[int]) -> Support | None:
@@ -244,4 +269,10 @@ def select_support(support: Support | None, lengths: Sequence[int], responses: S
     counts = support.counts[positions]
     within = torch.arange(int(counts.sum())) - (counts.cumsum(0) - counts).repeat_interleave(counts)
     kept = support.kept[starts[positions].repeat_interleave(counts) + within]
-    return Support(kept, counts, support.banned[positions])
+    selected = Support(kept, counts, support.banned[positions])
+    if support.masks is None or support.mask_ids is None:
+        return selected
+
+    # A batch takes only its own masks to the device. The -1 that is added is always the first of the unique ids.
+    used, ids = torch.cat([support.mask_ids[positions], torch.tensor([-1])]).unique(return_inverse=True)
+    return replace(selected, masks=support.masks[used[1:]], mask_ids=ids[:-1] - 1) if len(used) > 1 else selected

@@ -210,6 +210,7 @@ def replace_response(rollout: Rollout, text: str, ids: tuple[int, ...], *, finis
         finished=finished,
         kept=None,
         banned=None,
+        masks=None,
         values=None,
         unstripped=None,
     )

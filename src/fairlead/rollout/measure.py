@@ -13,6 +13,7 @@ from torch import Tensor
 from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.roles import Models
+from fairlead.rollout.buffer import list_mask_ids
 from fairlead.rollout.token_data import PerToken, TokenData
 from fairlead.types import (
     ShowProgress,
@@ -53,7 +54,9 @@ def measure_tokens(
     if whole_kl:
         tokens.full_kl = []
     models.prepare_images(tree.prompt for tree in trees)
-    trees, distinct, copies = _remove_copies(trees)
+    lengths = [len(response) for tree in trees for response in tree.responses]
+    mask_ids = list_mask_ids(support_of(range(len(lengths))) if lengths else None, lengths)
+    trees, distinct, copies = _remove_copies(trees, mask_ids)
     trees = split_large_trees(trees, budget, packed=models.forest)
     offsets = list(accumulate((len(tree.responses) for tree in trees), initial=0))
     models.eval()
@@ -117,13 +120,16 @@ def _plan_outputs(
     return tokens, outputs_by_role
 
 
-def _remove_copies(trees: Sequence[Tree]) -> tuple[list[Tree], list[int], list[int]]:
+def _remove_copies(
+    trees: Sequence[Tree], mask_ids: Sequence[tuple[int, ...]]
+) -> tuple[list[Tree], list[int], list[int]]:
     """Return the trees with distinct responses, the former indices of those, and each response's new index."""
     reduced = list[Tree]()
     distinct = list[int]()
     copies = list[int]()
     for tree in trees:
-        keys = list(zip(tree.responses, tree.inserts, strict=True))
+        own_masks = mask_ids[len(copies) : len(copies) + len(tree.responses)]
+        keys = list(zip(tree.responses, tree.inserts, own_masks, strict=True))
         firsts = sorted({keys.index(key) for key in keys})
         new_indices = {first: len(distinct) + number for number, first in enumerate(firsts)}
         distinct += [len(copies) + first for first in firsts]

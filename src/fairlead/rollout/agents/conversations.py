@@ -16,6 +16,7 @@ from typing import Any
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import DataError
+from fairlead.rollout.engines.controls import Controls
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.types import Insert, Message, Rollout
@@ -31,6 +32,7 @@ class Call:
     """The call whose tokens this one continues."""
     num_earlier: int
     """The number of calls that had their reply when this one arrived. Concurrent calls have the same."""
+    controls: Controls | None = None
     turn: Rollout | None = None
     reply: Message | None = None
     can_continue: bool = True

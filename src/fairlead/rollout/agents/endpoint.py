@@ -95,8 +95,6 @@ def _require_trainable(request: ChatRequest) -> None:
     for name in REFUSED_OPTIONS:
         if value := request.options.get(name):
             raise RequestError(f"{name}={quote(value)} is not supported in training; remove it from the request")
-    if request.structure is not None:
-        raise RequestError("response_format and a forced tool_choice are not supported in training")
     if request.raw_prompt is not None:
         raise RequestError("an agent must send messages; use /v1/chat/completions or /v1/responses")
     if request.images:

@@ -13,6 +13,7 @@ from fairlead.errors import DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.agents import conversations
 from fairlead.rollout.agents.conversations import Call
+from fairlead.rollout.engines.controls import Controls
 from fairlead.rollout.engines.logits import SampledTokens, build_rollout
 from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.turn_format import TurnFormat
@@ -20,6 +21,7 @@ from fairlead.rollout.episodes.turns import Task, join_turns
 from fairlead.rollout.protocol.fields import RequestError
 from fairlead.rollout.protocol.replies import Choice, read_choice
 from fairlead.rollout.protocol.requests import ChatRequest
+from fairlead.rollout.protocol.structure import build_grammar
 from fairlead.types import Episode, Message, Rollout, Sampling, Tools
 
 RANDOM_ITEMS = 2**48
@@ -103,6 +105,9 @@ class Session:
             raise RequestError(error.message) from error
         if not call.prompt_ids:
             raise RequestError("the messages have no tokens")
+        if request.structure is not None:
+            grammar = build_grammar(request.structure, format, settings.renderer.prompt_text(call.root.request.prompt))
+            call.controls = Controls(grammar, records_masks=True)
 
         num_added = len(call.prompt_ids) - len(call.parent.ids) if call.parent else 0
         left_in_episode = self.task.limit - self._num_tokens - num_added
@@ -133,7 +138,7 @@ class Session:
         self.idle_items.pop(item, None)
         self._sampling[item] = call, limit, waiting
         request = Request(item, call.prompt_ids, used, random_item=random_item, limit=limit, stop=call.request.stop)
-        return replace(request, cached=shared.get(item, 0))
+        return replace(request, cached=shared.get(item, 0), controls=call.controls)
 
     def deliver(self, request: Request, response: SampledTokens) -> None:
         """Take a sampled turn, and reply to the agent once its request has all its choices."""

@@ -53,14 +53,18 @@ class AgentTurns:
     """Implements `continuous.Turns`. Other threads only put events into a queue, which `collect` handles."""
 
     def __init__(
-        self, agent: Agent, tasks: Sequence[Task], renderer: Renderer, sampling: Sampling, max_turns: int | None
+        self,
+        agent: Agent,
+        tasks: Sequence[Task],
+        renderer: Renderer,
+        open_format: Callable[[Tools], TurnFormat],
+        sampling: Sampling,
+        max_turns: int | None,
     ) -> None:
         self._agent = agent
         self._endpoint = agent.open_endpoint()
-        self._renderer = renderer
         self._sampling = sampling
-        self._formats: dict[bool, TurnFormat] = {}
-        settings = SessionSettings(renderer, sampling, max_turns, self._open_format, count())
+        settings = SessionSettings(renderer, sampling, max_turns, open_format, count())
         self._sessions = [Session(task, settings) for task in tasks]
 
         self.open: dict[int, Request] = {}
@@ -74,12 +78,6 @@ class AgentTurns:
         self._outcomes: dict[int, Request | None] = {}
         self._events: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._patience = Patience()
-
-    def _open_format(self, tools: Tools) -> TurnFormat:
-        """Raises ConfigError, which ends the run, if the template cannot write tool calls."""
-        if bool(tools) not in self._formats:
-            self._formats[bool(tools)] = TurnFormat(self._renderer, tools)
-        return self._formats[bool(tools)]
 
     def submit(self, item: int, response: SampledTokens) -> bool:
         session = self._owners.pop(item)

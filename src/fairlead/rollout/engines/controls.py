@@ -11,6 +11,7 @@ from functools import lru_cache
 import torch
 from torch import Tensor
 
+from fairlead.errors import TrainingError
 from fairlead.ops.sampling import unpack_masks
 from fairlead.rollout.engines.grammars import Grammar, GrammarState
 from fairlead.rollout.engines.logits import SampledTokens
@@ -87,6 +88,27 @@ class Controller:
         self._seen.add(token)
         if self._state is not None:
             self._state.advance(token)
+
+
+def add_masks(response: SampledTokens, grammar: Grammar | None) -> SampledTokens:
+    """Give a response of vLLM the masks of its grammar, by reading it again with the same parser.
+
+    Raises TrainingError if the grammar forbids one of its tokens.
+    """
+    if grammar is None:
+        return response
+    state = GrammarState(grammar)
+    for position, token in enumerate(response.ids):
+        mask = state.compute_mask()
+        if not int.from_bytes(mask[token // 8 : token // 8 + 1]) >> token % 8 & 1:
+            raise TrainingError(
+                f"vLLM sampled the token {token} at position {position}, which the agent's schema does not allow",
+                hint="start vLLM with the policy's tokenizer, without --reasoning-parser and with "
+                "--structured-outputs-config.backend guidance, or set engine=native",
+            )
+        response.masks.append(share_mask(mask))
+        state.advance(token)
+    return response
 
 
 @lru_cache(1024)

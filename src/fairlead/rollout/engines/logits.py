@@ -110,4 +110,5 @@ def build_rollout(
         tuple(drawn.kept) if is_truncated(sampling) else None,
         (*renderer.ends * early, *[-1] * ((length - early) * len(renderer.ends))) if early else None,
         tuple(drawn.values) or None,
+        masks=tuple(drawn.masks) or None,
     )

@@ -17,6 +17,7 @@ from fairlead.errors import ConfigError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.ahead import Gate, Key, RoundsAhead
 from fairlead.rollout.engines.continuous import Turns
+from fairlead.rollout.engines.controls import add_masks
 from fairlead.rollout.engines.logits import (
     SampledTokens,
     add_model_end_tokens,
@@ -173,7 +174,7 @@ class ServerSampler:
         with self._gate.enter():
             assert self._snapshot is not None
             (choice,) = self._sample(self._snapshot, [request], first_server=turn.item)
-        return self._read_tokens(choice, turn.adapt(sampling))
+        return add_masks(self._read_tokens(choice, turn.adapt(sampling)), turn.grammar)
 
     def _list_requests(self, job: Job) -> list[dict[str, Any]]:
         ids = self.renderer.prompt_ids(job.prompts)

@@ -24,6 +24,7 @@ from fairlead.models.roles import Models
 from fairlead.ops.attention import build_prompt_mask
 from fairlead.rollout.engines.controls import Controls
 from fairlead.rollout.engines.cuda_graphs import StepGraphs
+from fairlead.rollout.engines.grammars import Grammar
 from fairlead.rollout.engines.kv_cache import STEPS
 from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.slots import (
@@ -81,9 +82,13 @@ class Request:
 
     def adapt(self, sampling: Sampling) -> Sampling:
         """Return the sampling settings with this request's stop strings. A grammar decides when the response ends."""
-        if self.controls is not None and self.controls.grammar is not None:
+        if self.grammar is not None:
             sampling = replace(sampling, min_new_tokens=0)
         return replace(sampling, stop=(*sampling.stop, *self.stop)) if self.stop else sampling
+
+    @property
+    def grammar(self) -> Grammar | None:
+        return None if self.controls is None else self.controls.grammar
 
     @property
     def keyed_item(self) -> int:

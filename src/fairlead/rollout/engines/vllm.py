@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import importlib.util
+import json
 import math
 import os
 import random
@@ -29,6 +30,7 @@ from fairlead.models.architecture import get_max_positions
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.continuous import Turns
+from fairlead.rollout.engines.controls import add_masks
 from fairlead.rollout.engines.logits import (
     SampledTokens,
     add_model_end_tokens,
@@ -79,9 +81,11 @@ def build_turn_parameters(
     """Return the parameters of one turn of an episode, which may use the tokens that the episode has left."""
     (episode,) = list_parameters(renderer, turn.adapt(sampling), key, turn.keyed_item, 1)
     room = turn.limit or episode["max_tokens"] - turn.used
+    if turn.grammar is not None:  # Of vLLM's backends, only llguidance reads a grammar in this form.
+        episode["structured_outputs"] = {"grammar": json.dumps({"grammars": [{"lark_grammar": turn.grammar.source}]})}
     return episode | {
         "max_tokens": room,
-        "min_tokens": min(sampling.min_new_tokens, room),
+        "min_tokens": min(turn.adapt(sampling).min_new_tokens, room),
         "seed": stream_key(episode["seed"], turn.used) % 2**31,  # Each turn needs its own random numbers.
     }
 
@@ -147,13 +151,17 @@ class VllmSampler:
                         running.add(item)
                     for item, output in engine.step().items():
                         running.remove(item)
-                        turns.submit(item, self._response(output, turns.open[item].adapt(sampling)))
+                        turn = turns.open[item]
+                        turns.submit(item, add_masks(self._response(output, turn.adapt(sampling)), turn.grammar))
             finally:
                 engine.abort(running)
 
     def _build_request(self, ids: Sequence[int], parameters: dict[str, Any], sampling: Sampling) -> tuple[Any, Any]:
         from vllm import SamplingParams, TokensPrompt  # pyright: ignore
+        from vllm.sampling_params import StructuredOutputsParams  # pyright: ignore
 
+        if structure := parameters.get("structured_outputs"):
+            parameters = parameters | {"structured_outputs": StructuredOutputsParams(**structure)}
         logprobs = sampling.top_k if self._cuts_by_logprobs(sampling) else 0
         return TokensPrompt(prompt_token_ids=list(ids)), SamplingParams(**parameters, logprobs=logprobs)
 
@@ -257,6 +265,7 @@ class _Engine:
                 enable_sleep_mode=sleeps,
                 logprobs_mode="processed_logprobs",
                 return_sampling_mask=has_masks,
+                structured_outputs_config={"backend": "guidance"},
                 max_logprobs=choose_max_logprobs(device),
                 **options,
             )
@@ -348,7 +357,8 @@ def close_engine(models: Models) -> None:
 
 @contextmanager
 def _preserve_process_state() -> Iterator[None]:
-    """Restore the process state that vLLM changes: random generators, the thread count and the CPU affinity."""
+    """Restore the process state that vLLM changes: random generators, threads, CPU affinity and matmul precision."""
+    precision = torch.get_float32_matmul_precision()
     threads = torch.get_num_threads()
     set_threads = torch.set_num_threads
     python_state = random.getstate()
@@ -366,6 +376,7 @@ def _preserve_process_state() -> Iterator[None]:
         if allowed is not None:
             os.sched_setaffinity(0, allowed)
         torch.set_num_threads(threads)
+        torch.set_float32_matmul_precision(precision)
 
 
 def choose_max_logprobs(device: torch.device) -> int:

@@ -22,7 +22,7 @@ from fairlead.rollout.episodes.tool_turns import ToolTurns
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import EpisodeTurns, Task
-from fairlead.types import Prompt, Ranks, Rollout, Sampler, Sampling
+from fairlead.types import Prompt, Ranks, Rollout, Sampler, Sampling, Tools
 
 
 class EpisodeSampler:
@@ -47,6 +47,7 @@ class EpisodeSampler:
         self.toolbox = toolbox
         self.max_turns = max_turns
         self.format = TurnFormat(engine.renderer, tuple(chain.from_iterable(toolbox.schemas.values())))
+        self._agent_formats: dict[bool, TurnFormat] = {}
         self._ranks = ranks or Ranks()
         self._limits = limits or engine.renderer
         self._ahead = RoundsAhead[Rollout]()
@@ -87,8 +88,15 @@ class EpisodeSampler:
             tasks.append(Task(item, job.prompts[number - job.first_item], stream_key(*job.key, "reset", number), limit))
 
         if self.toolbox.agent is not None:
-            return AgentTurns(self.toolbox.agent, tasks, self.engine.renderer, job.sampling, self.max_turns)
+            renderer = self.engine.renderer
+            return AgentTurns(self.toolbox.agent, tasks, renderer, self._open_format, job.sampling, self.max_turns)
         return ToolTurns(self.toolbox, tasks, self.engine.renderer, self.format, job.sampling, self.max_turns)
+
+    def _open_format(self, tools: Tools) -> TurnFormat:
+        """Raises ConfigError, which ends the run, if the template cannot write the calls of an agent's tools."""
+        if bool(tools) not in self._agent_formats:
+            self._agent_formats[bool(tools)] = TurnFormat(self.engine.renderer, tools)
+        return self._agent_formats[bool(tools)]
 
 
 def _list_items(job: Job) -> range:

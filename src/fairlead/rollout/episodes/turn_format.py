@@ -60,12 +60,13 @@ class TurnFormat:
         calls: list[ToolCall] | None = []
         if self.syntax is not None and prompt.tools and finished:
             raw = renderer.tokenizer.decode([token for token in ids if token != renderer.eos])
-            *reasoning, answer = raw.rpartition(renderer.reasoning_format.tags[1])
+            # With named channels, the closing text includes the header of the answer, which may be part of a call.
+            reasoning = "".join(raw.rpartition(renderer.reasoning_format.tags[1])[:2])
+            reasoning = reasoning.removesuffix(renderer.reasoning_format.answer_header.strip())
+            answer = raw.removeprefix(reasoning)
             before, calls = self.syntax.parse(answer, prompt.tools)
             if calls:
-                text = renderer.decode(
-                    renderer.tokenizer.encode("".join([*reasoning, before]), add_special_tokens=False)
-                )
+                text = renderer.decode(renderer.tokenizer.encode(reasoning + before, add_special_tokens=False))
             elif self.syntax.has_marker(answer):
                 calls = None
         thoughts, content = renderer.split_reasoning(prompt, text, finished=finished)

@@ -63,9 +63,16 @@ def join_turns(turns: Sequence[Rollout], renderer: Renderer, inserts: Inserts, e
         parts = [getattr(turn, name) for turn in turns]
         return None if None in parts else tuple(chain.from_iterable(parts))
 
+    def join_restrictions(name: str, unrestricted: tuple[Any, ...]) -> Any:
+        """Only some turns may have a grammar, and those ban no end tokens."""
+        parts = [getattr(turn, name) or unrestricted * len(turn.response_ids) for turn in turns]
+        return tuple(chain.from_iterable(parts)) if any(getattr(turn, name) for turn in turns) else None
+
     return replace(
         turns[-1],
-        **{name: join(name) for name in ("response_ids", "behaviour_logprobs", "kept", "banned", "values")},
+        **{name: join(name) for name in ("response_ids", "behaviour_logprobs", "kept", "values")},
+        banned=join_restrictions("banned", (-1,) * len(renderer.ends)),
+        masks=join_restrictions("masks", (b"",)),
         prompt_ids=turns[0].prompt_ids,
         finished=episode.ending not in ("max_new_tokens", "max_length"),
         unstripped=get_unstripped_text(turns[-1], renderer),

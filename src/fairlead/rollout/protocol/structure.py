@@ -29,6 +29,8 @@ _ANY_TEXT = "/(?s:.*)/"
 _SPACE = r"/[ \n]{1,2}/?"
 _JSON_SPACE = r"[ \n\t]{1,40}"
 """Without a bound, a model that wants to write something else can write white space until its length limit."""
+_PYTHON_TEXT = r"""/([^'\\\x00-\x09\x0b-\x1f]|\\[\\'"nt])*'/"""
+"""The rest of a Python string in single quotes."""
 _KEYS = ("kettle", "lantern")
 _NUMBERS = (7193, 8204)
 _TEXTS = ("Quartz", "Walnut")
@@ -74,22 +76,26 @@ class _Writer:
             answer = self._write_json(structure.schema, is_strict=structure.is_strict)
             replies.append(f"{self._write_literal(self._split(reasoning.answer_header))} {answer}")
         if structure.tools:
-            replies.append(self._write_calls(structure.tools, allows_several=structure.allows_several_calls))
+            calls = self._write_calls(structure.tools, allows_several=structure.allows_several_calls)
+            replies.append(f"{calls} {_SPACE}")
 
         thoughts = ""
         opening, closing = reasoning.tags
-        # With named channels, the closing text includes the header of the answer, which a call does not have.
+        # With named channels, the closing text includes the header of the answer, which a call may not have.
         end = self._split(closing.removesuffix(reasoning.answer_header.strip()) or closing)
         if is_opened:
             thoughts = self._write_text_until(end)
         elif not is_closed and (reasoning.answer_header or self._knows(closing)):
             thoughts = f"({_SPACE} {self._write_literal(self._split(opening))} {self._write_text_until(end)})?"
 
-        ends = ",".join(map(str, self._renderer.ends))
-        return "\n".join([f"start: {thoughts} {_SPACE} ({' | '.join(replies)}) <[{ends}]>", *self._rules])
+        # The parser itself allows the tokenizer's EOS token after a complete text, and vLLM accepts it only there.
+        ends = f"<[{','.join(map(str, self._renderer.ends))}]>"
+        ends += "" if self._renderer.tokenizer.eos_token_id is None else "?"
+        return "\n".join([f"start: {thoughts} {_SPACE} ({' | '.join(replies)}) {ends}", *self._rules])
 
     def _knows(self, tag: str) -> bool:
-        return tag in self._specials or tag in self._renderer.chat_template
+        """The built-in templates accept reasoning from any model. One that never reasons might never end it."""
+        return tag in self._specials or (self._renderer.template == "chat" and tag in self._renderer.chat_template)
 
     # --- Building blocks ---
 
@@ -149,6 +155,11 @@ class _Writer:
         schema = {"type": "object", **(function.get("parameters") or {"properties": {}})}
         if "properties" in schema:  # A function would fail on an argument that it does not have.
             schema.setdefault("additionalProperties", False)
+            if not isinstance(schema["properties"], dict):
+                raise DataError(f"the properties of {function['name']} are not a JSON object")
+            backwards = self._render((dict(tool),), ToolCall(function["name"], dict.fromkeys(_KEYS[::-1], 1)))
+            if backwards.rfind(_KEYS[0]) < backwards.rfind(_KEYS[1]):  # The model has learned to sort the arguments.
+                schema["properties"] = dict(sorted(schema["properties"].items()))
         is_strict = bool(function.get("strict"))
 
         assert self._syntax is not None
@@ -187,11 +198,17 @@ class _Writer:
             value = value if isinstance(value, dict) else {}
             options = [value, *value.get("anyOf", ())]
             is_text = any("string" in str(option.get("type")) for option in options if isinstance(option, dict))
+            if value.get("type") == "boolean":  # Some templates write True and False.
+                spellings = (self._split(_cut(render((each, 1)), _KEYS)[1]) for each in (True, False))
+                written = " | ".join(self._write_literal([*each[: -len(between)], *end]) for each in spellings)
+                return f"{self._write_literal([*key])} ({written})"
             if not is_text or quote == ['"'] or not (quote or end):
                 written = self._write_json(definitions | value, is_strict=is_strict)
                 return f"{self._write_literal([*key, *before_json])} {written} {self._write_literal(end)}"
             if choices := value.get("enum"):
                 written = " | ".join(self._write_literal([*str(choice), *quote, *end]) for choice in choices)
+            elif quote == ["'"]:
+                written = _PYTHON_TEXT
             else:
                 written = self._write_text_until(quote + end)
             return f"{self._write_literal([*key, *before_text])} ({written})"

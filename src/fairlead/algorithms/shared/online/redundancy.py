@@ -8,8 +8,6 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fairlead.types import Inserts
-
 
 @dataclass(frozen=True, slots=True)
 class Reduction:
@@ -25,17 +23,18 @@ def remove_redundant(
     groups: Sequence[Sequence[int]],
     responses: Sequence[tuple[int, ...]],
     advantages: Sequence[Tensor],
-    inserts: Sequence[Inserts] = (),
+    contexts: Sequence[object] = (),
 ) -> Reduction:
     """Drop the responses whose advantages are all zero, and merge identical responses to a prompt.
 
     ``groups`` lists the indices of each prompt's responses. The surrogate scales with a positive factor on the
     advantages, so k duplicates with equal advantages have the loss of one with k times these advantages. This is exact
     only if the loss has no other term. At least one response remains, because the optimizer still takes its step.
+    Responses are identical only if their ``contexts`` are too, such as the results of their tools.
     """
     summed = list(advantages)
     remaining = list[list[int]]()
-    contents = list(zip(responses, inserts or [()] * len(responses), strict=True))
+    contents = list(zip(responses, contexts or [()] * len(responses), strict=True))
     for group in groups:
         kept: list[int] = []
         for index in (index for index in group if bool(advantages[index].any())):

@@ -29,6 +29,7 @@ from fairlead.errors import CheckpointError, TrainingError
 from fairlead.ops.convert import to_list
 from fairlead.ops.sampling import permutation, stream_key
 from fairlead.results.diagnostics.plateau import Plateau, mean_with_margin
+from fairlead.rollout.buffer import list_mask_ids
 from fairlead.rollout.collect import Collector, Experience
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.types import Pace, Prompt, SourceOutline, TokenBatch
@@ -275,7 +276,8 @@ class RolloutSource:
             tokens["advantages"] = [torch.zeros_like(row) for row in tokens["advantages"]]
         removed_counts: Mapping[str, float] = {}
         if self._skips_redundant:
-            reduction = remove_redundant(selected, all_responses, tokens["advantages"], all_inserts)
+            contexts = list(zip(all_inserts, list_mask_ids(experience.support, experience.lengths), strict=True))
+            reduction = remove_redundant(selected, all_responses, tokens["advantages"], contexts)
             selected = reduction.groups
             removed_counts = reduction.removed_counts
             tokens["advantages"] = reduction.advantages
