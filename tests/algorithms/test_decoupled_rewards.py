@@ -4,13 +4,16 @@ from statistics import fmean, stdev
 
 import pytest
 import torch
+from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.algorithms import grpo
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.data.rendering.render import Tree
+from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.rollout.collect import Experience
+from fairlead.rollout.rewards import open_reward
 from fairlead.run.interventions.catalog import Job, choose_interventions, warn_of_obstacles
 from fairlead.run.settings.resolve import resolve
+from fairlead.types import Prompt, Rollout
 
 GROUP_SIZE = 3
 PARTS = {"correct": [1.0, 0.0, 0.0, 1.0, 1.0, 1.0], "short": [-90.0, -20.0, -35.0, -10.0, -60.0, -15.0]}
@@ -56,6 +59,20 @@ def test_the_scale_of_a_reward_does_not_matter():
 def test_a_single_reward_is_standardised_in_its_group_and_then_in_the_round():
     expected = standardise(standardise_groups(PARTS["short"]))
     assert estimate_advantages({}, PARTS["short"], weights=None) == pytest.approx(expected, abs=1e-6)
+
+
+def test_a_response_to_which_a_reward_does_not_apply_gets_no_advantage_from_it():
+    def correct(completions, **_):
+        return [1.0] * 6
+
+    def short(completions, **_):
+        return [None, *PARTS["short"][1:]]
+
+    renderer = Renderer(build_tiny_tokenizer(), template="plain", max_length=64)
+    rollouts = [Rollout(Prompt(prompt), (3,), (4,), (-1.0,), True, "a") for prompt in "aaabbb"]
+    scores = open_reward([correct, short], renderer, device=CPU)(rollouts)
+    unscored, better, worse, *_ = estimate_advantages(scores.parts)
+    assert unscored == pytest.approx(0, abs=1e-6) and better == pytest.approx(-worse) and better > 0
 
 
 def test_equal_scores_give_no_advantage():

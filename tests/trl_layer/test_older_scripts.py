@@ -13,6 +13,7 @@ from tests.trl_layer.cases import COMMON, DIALOGUES, STRINGS, build_trainer, lis
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from fairlead import FairleadError, trl
+from fairlead.errors import ConfigError
 from fairlead.models.loading.quantize import keep_weight_layout
 
 IDS = torch.arange(5, 15)[None]
@@ -148,3 +149,15 @@ def test_a_function_that_is_not_called_and_columns_that_are_not_read_are_named(b
     log = next(Path("out").rglob("train.log")).read_text()
     assert "formatting_func is not called" in log
     assert "columns not used: author" in log
+
+
+@pytest.mark.parametrize("value", ["auto", "8"])
+def test_pad_to_multiple_of_takes_what_trl_takes_on_a_command_line(value):
+    (config,) = trl.TrlParser(trl.SFTConfig).parse_args_into_dataclasses(["--pad_to_multiple_of", value])
+    assert str(config.pad_to_multiple_of) == value
+
+
+@pytest.mark.parametrize("name", ["AsyncGRPOTrainer", "AsyncGRPOConfig"])
+def test_async_grpo_can_be_imported_and_names_its_replacement(name):
+    with pytest.raises(ConfigError, match=r"grpo\.sample_ahead"):
+        getattr(trl, name)()

@@ -56,7 +56,7 @@ class Config(TrainingArguments):
     trust_remote_code: bool = False
     router_aux_loss_coef: float | None = None
     dataset_num_proc: int | None = None
-    pad_to_multiple_of: int | None = None
+    pad_to_multiple_of: int | str | None = None
 
 
 @dataclass

@@ -27,6 +27,10 @@ PPO_CALL = """replace the loop and the value head by one call:
     result = fairlead.train("ppo", settings, model=model_name, data=dataset, reward=reward)
 
 The rows need a column `prompt`. Settings that you leave out are chosen automatically"""
+ASYNC_GRPO_CALL = (
+    'call fairlead.train("grpo", {"grpo.engine": "vllm", "grpo.vllm_servers": [URL], "grpo.sample_ahead": 1}, '
+    "model=model, data=dataset, reward=reward); with sample_ahead, the servers sample while the policy trains"
+)
 OTHER_RECIPES = {"CPO": "cpo", "BCO": "bco", "OnlineDPO": "online-dpo", "GKD": "distill", "Distillation": "distill"}
 _CALLABLE_ATTRIBUTES = (
     "model",
@@ -67,6 +71,8 @@ class AutoModelForCausalLMWithValueHead(_Unsupported): ...
 def find_unsupported(name: str) -> type:
     """Return a placeholder for the trainer or the configuration of another algorithm that Fairlead has."""
     algorithm = name.removesuffix("Trainer").removesuffix("Config")
+    if algorithm == "AsyncGRPO":
+        return type(name, (_Unsupported,), {"replacement": ASYNC_GRPO_CALL})
     if algorithm not in OTHER_RECIPES:
         raise AttributeError(f"fairlead.trl has no {name}")
     call = f'call fairlead.train("{OTHER_RECIPES[algorithm]}", settings, model=model, data=dataset)'
