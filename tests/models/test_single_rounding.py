@@ -4,14 +4,19 @@ import pytest
 import torch
 
 from fairlead.config import ModelSection
-from fairlead.models.fast import lora_layers
+from fairlead.data.rendering.render import Renderer
+from fairlead.models.fast import dora, lora_layers
 from fairlead.models.loading.load import load_base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
 from fairlead.models.roles import Models
 from fairlead.ops.rounding import add_small_update
+from fairlead.rollout.buffer import group_by_prompt, support_of
+from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.engines.packed_linear import build_plain_matmul
+from fairlead.rollout.measure import measure_tokens
+from fairlead.types import Prompt, Sampling
 from tests.census.models import build_tokenizer, save_checkpoint
-from tests.tiny import CPU
+from tests.tiny import CPU, randomize_weights
 
 BASES = {
     "plain": ("llama", None),
@@ -22,8 +27,9 @@ BASES = {
 }
 
 
-def build_models(folder, family, quantize, dtype="bfloat16"):
-    section = ModelSection(path=save_checkpoint(family, folder), adapter={"rank": 4}, quantize=quantize, dtype=dtype)
+def build_models(folder, family, quantize, dtype="bfloat16", method="lora"):
+    adapter = {"rank": 4, "method": method}
+    section = ModelSection(path=save_checkpoint(family, folder), adapter=adapter, quantize=quantize, dtype=dtype)
     base = load_base(section, build_tokenizer(), None, seed=0, device=CPU)
     return Models(base, ("policy", "reference"), adapter=section.adapter, autocast=getattr(torch, dtype))
 
@@ -95,8 +101,78 @@ def test_the_layers_of_a_sharded_run_give_the_same_outputs_and_gradients(name, t
 
 
 @pytest.mark.parametrize("name", BASES)
-def test_a_new_adapter_gives_exactly_the_outputs_of_the_reference(name, tmp_path):
-    models = build_models(tmp_path, *BASES[name])
+def test_dora_keeps_a_small_update_of_its_direction_and_of_its_magnitude(name, tmp_path):
+    models = build_models(tmp_path, *BASES[name], method="dora")
+    layer = find_layer(models)
+    assert measure_kept_share(models, layer, layer, (2, 512)) == pytest.approx(1, abs=0.15)
+
+    layer.lora_B["policy"].weight.data.zero_()
+    states = torch.randn(2, 512, layer.in_features, generator=torch.Generator().manual_seed(0)).bfloat16()
+    growth = 0.05 * torch.finfo(torch.bfloat16).eps
+    with torch.no_grad(), models.use("policy"), models.autocast():
+        before = layer(states).float()
+        layer.lora_magnitude_vector["policy"].weight.mul_(1 + growth)
+        change = layer(states).float() - before
+    update = growth * (before if layer.bias is None else before - layer.bias)
+    assert float((change * update).sum() / update.square().sum()) == pytest.approx(1, abs=0.15)
+
+
+@pytest.mark.parametrize("dropout", [0.0, 0.3])
+@pytest.mark.parametrize("family", ["qwen2", "gpt2"])
+def test_dora_has_the_outputs_and_gradients_of_peft(family, dropout, tmp_path):
+    section = ModelSection(path=save_checkpoint(family, tmp_path), adapter={"rank": 4, "method": "dora"})
+    models = Models(
+        load_base(section, build_tokenizer(), None, seed=0, device=CPU), ("policy",), adapter=section.adapter
+    )
+    randomize_weights(models, 0.3)
+    layer = find_layer(models).train()
+    layer.lora_dropout["policy"] = torch.nn.Dropout(dropout) if dropout else torch.nn.Identity()
+    states = torch.randn(2, 5, layer.in_features, requires_grad=True)
+
+    def compute():
+        torch.manual_seed(0)
+        output = layer(states)
+        weights = [weight for weight in layer.parameters() if weight.requires_grad]
+        return output, *torch.autograd.grad(output.square().sum(), [states, *weights])
+
+    assert lora_layers.is_installed(layer)
+    actual = compute()
+    lora_layers.uninstall(models)
+    torch.testing.assert_close(actual, compute(), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
+def test_dora_computes_its_norms_once_per_round_from_the_present_weights(dtype, tmp_path, monkeypatch):
+    section = ModelSection(path=save_checkpoint("llama", tmp_path), adapter={"rank": 4, "method": "dora"}, dtype=dtype)
+    base = load_base(section, build_tokenizer(), None, seed=0, device=CPU)
+    models = Models(
+        base, ("policy",), adapter=section.adapter, autocast=torch.bfloat16 if dtype == "bfloat16" else None
+    )
+    sampler = NativeSampler(models, Renderer(base.tokenizer, template="plain", max_length=64))
+    layers = list(filter(lora_layers.is_installed, models.modules()))
+
+    calls, compute_norms = [], dora.compute_norms
+    monkeypatch.setattr(dora, "compute_norms", lambda *arguments: calls.append(1) or compute_norms(*arguments))
+    addresses = set()
+    for seed in (1, 2):
+        randomize_weights(models, 0.3, seed)
+        calls.clear()
+        rollouts = sampler.generate([Prompt("why?")], sampling=Sampling(12, min_new_tokens=12), key=(0,))
+        assert len(calls) == len(layers) > 0
+        addresses.add(layers[0].held_scales["policy"].data_ptr())
+
+        options = {"temperature": 1.0, "budget": 100, "support_of": lambda _, rollouts=rollouts: support_of(rollouts)}
+        (expected,) = measure_tokens(models, group_by_prompt(rollouts, 1), **options).behaviour_logprobs
+        assert rollouts[0].behaviour_logprobs == pytest.approx(
+            expected.tolist(), abs=0.02 if dtype == "bfloat16" else 1e-4
+        )
+    assert len(addresses) == 1
+
+
+@pytest.mark.parametrize("method", ["lora", "dora"])
+@pytest.mark.parametrize("name", BASES)
+def test_a_new_adapter_gives_exactly_the_outputs_of_the_reference(name, method, tmp_path):
+    models = build_models(tmp_path, *BASES[name], method=method)
     layer = find_layer(models)
     for shape in ((2, 9), (9, 1)):
         states = torch.randn(*shape, layer.in_features, dtype=torch.bfloat16)

@@ -11,6 +11,7 @@ from tests.tiny import CPU, build_tiny_models, build_tiny_tokenizer, check_sampl
 
 from fairlead.config import AdapterSection
 from fairlead.data.rendering.render import Renderer
+from fairlead.models.fast import lora_layers
 from fairlead.models.loading.load import Base, prepare
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import fused_layers as module
@@ -110,11 +111,13 @@ def test_layers_are_not_fused_in_float64_or_bfloat16(base: Any) -> None:
     assert _count_fusible_layers(base()) == 0
 
 
-def test_a_layer_with_a_patched_forward_or_dora_is_not_fused() -> None:
+def test_a_layer_with_a_patched_forward_or_pefts_own_dora_is_not_fused() -> None:
     base = build_prepared_base("llama")
     with fuse_for_decoding(base.model):
         assert all("forward" in vars(layer) for layer in base.model.model.layers)
         assert _count_fusible_layers(base) == 0
     assert _count_fusible_layers(base) == 2
-    Models(base, ("policy",), adapter=AdapterSection(rank=2, method="dora"))
+    models = Models(base, ("policy",), adapter=AdapterSection(rank=2, method="dora"))
+    assert _count_fusible_layers(base) == 2
+    lora_layers.uninstall(models)
     assert _count_fusible_layers(base) == 0

@@ -1,4 +1,4 @@
-"""A forward method for LoRA layers that rounds the sum of the base output and the update only once.
+"""A forward method for LoRA and DoRA layers that rounds the sum of the base output and the update only once.
 
 peft adds the update to an output that is already rounded to 16 bits, so any part below half a rounding step vanishes.
 That is most of what the first steps of a run learn. Here the update is computed first, and the base matmul accumulates
@@ -8,6 +8,7 @@ onto it in float32.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from types import MethodType
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fairlead.models.fast import dora
 from fairlead.models.fast.fast_paths import FastPaths, probe_mode, require_close
 from fairlead.models.fast.kernels import has_foreign_forward
 from fairlead.models.loading.quantised_linear import QuantisedLinear, find_dequantiser
@@ -30,14 +32,22 @@ MAX_FUSED_ROWS = 512
 
 
 def install(network: nn.Module, paths: FastPaths, autocast: torch.dtype | None) -> None:
-    """Use the method in all plain LoRA layers, if it agrees with peft on the smallest of them."""
-    layers: list[Any] = [module for module in network.modules() if _is_supported(module)]
+    """Use the method in all LoRA and DoRA layers, if it agrees with peft on the smallest of them."""
+    layers = list_supported(network)
     if not layers:
         return
     example = min(layers, key=lambda layer: layer.in_features * layer.out_features)
     if example.weight.is_meta or paths.check(PATH, partial(_compare_with_peft, example, autocast)):
         for layer in layers:
             layer.forward = MethodType(_forward, layer)
+
+
+def list_supported(network: nn.Module) -> list[Any]:
+    return [module for module in network.modules() if _is_supported(module)]
+
+
+def hold_dora_scales(network: nn.Module) -> AbstractContextManager[None]:
+    return dora.hold_scales(list(filter(is_installed, network.modules())))
 
 
 def uninstall(network: nn.Module) -> None:
@@ -56,7 +66,8 @@ def _is_supported(module: Any) -> bool:
     base = module.base_layer
     is_known = type(base) is nn.Linear or type(base).__name__ in ("Conv1D", "Linear4bit")
     is_wrapped = has_foreign_forward(base) or base._forward_hooks or base._forward_pre_hooks
-    return (is_weight_only_int8(base) or (is_known and not is_wrapped)) and not module.lora_variant
+    has_known_variants = all(dora.is_dora(module, name) for name in module.lora_variant)
+    return (is_weight_only_int8(base) or (is_known and not is_wrapped)) and has_known_variants
 
 
 def _forward(layer: Any, states: Tensor) -> Tensor:
@@ -65,22 +76,46 @@ def _forward(layer: Any, states: Tensor) -> Tensor:
     rows = states.reshape(-1, states.shape[-1])
     rows = rows.to(base.compute_dtype) if is_4bit else rows
     dtype = get_compute_dtype(rows)
-    if layer.merged or not {dtype, states.dtype} & DROPPED_BITS.keys():
+    names = dora.list_active(layer)
+    has_dora = any(dora.is_dora(layer, name) for name in names)
+    is_half = bool({dtype, states.dtype} & DROPPED_BITS.keys())
+    if layer.merged or not (is_half or has_dora) or (has_dora and len(names) > 1):
         return type(layer).forward(layer, states)
 
     rows = rows.to(dtype)
-    update = _compute_update(layer, rows)
-    if is_4bit and dtype in DROPPED_BITS and len(rows) <= MAX_FUSED_ROWS and _is_decoding(states):
-        output = base(rows) if update is None else add_small_update(base(rows), update)
-    elif (read_weight := find_dequantiser(base, dtype)) is not None:
-        output = _QuantisedProduct.apply(update, rows, read_weight)
-        output = output if base.bias is None else output + base.bias.to(dtype)
+    is_fused = is_4bit and dtype in DROPPED_BITS and len(rows) <= MAX_FUSED_ROWS and _is_decoding(states)
+    multiply = partial(_multiply, base, is_fused=is_fused)
+    if has_dora:
+        output = _apply_dora(layer, names[0], rows, multiply)
     else:
-        weight = base.weight.t() if type(base).__name__ == "Conv1D" else base.weight
-        output = add_to_product(update, rows, weight, base.bias)
+        output = multiply(_compute_update(layer, names, rows), rows)
 
     output = output.view(*states.shape[:-1], -1)
     return output.to(states.dtype) if is_4bit else output  # As in bitsandbytes.
+
+
+def _multiply(base: Any, update: Tensor | None, rows: Tensor, *, is_fused: bool) -> Tensor:
+    """Return the output of the base layer plus the update."""
+    if is_fused:
+        return base(rows) if update is None else add_small_update(base(rows), update)
+    if (read_weight := find_dequantiser(base, rows.dtype)) is not None:
+        output = _QuantisedProduct.apply(update, rows, read_weight)
+        return output if base.bias is None else output + base.bias.to(rows.dtype)
+    weight = base.weight.t() if type(base).__name__ == "Conv1D" else base.weight
+    return add_to_product(update, rows, weight, base.bias)
+
+
+def _apply_dora(layer: Any, name: str, rows: Tensor, multiply: Callable[[Tensor | None, Tensor], Tensor]) -> Tensor:
+    """DoRA's update is (scale - 1) W x + scale B A x. In 16 bits, a second base matmul accumulates onto it."""
+    down = layer.lora_A[name]
+    inputs = layer.lora_dropout[name](rows)
+    low_rank = layer.lora_B[name](down(layer._cast_input_dtype(inputs, down.weight.dtype)) * layer.scaling[name])
+
+    output = multiply(None, inputs)
+    bias = layer.base_layer.bias
+    scale = dora.get_scale(layer, name)
+    update = ((scale - 1) * (output if bias is None else output - bias) + scale * low_rank).to(rows.dtype)
+    return output + update if inputs is rows and rows.dtype not in DROPPED_BITS else multiply(update, rows)
 
 
 def _is_decoding(states: Tensor) -> bool:
@@ -88,9 +123,8 @@ def _is_decoding(states: Tensor) -> bool:
     return not torch.is_grad_enabled() and (states.ndim == 2 or states.shape[-2] == 1)
 
 
-def _compute_update(layer: Any, rows: Tensor) -> Tensor | None:
+def _compute_update(layer: Any, names: list[str], rows: Tensor) -> Tensor | None:
     """Return the sum [N, O] of the active adapters' outputs, or None if there are none."""
-    names = [] if layer.disable_adapters else [name for name in layer.active_adapters if name in layer.lora_A]
     total = None
     for name in names:
         down = layer.lora_A[name]

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from fairlead.config import AdapterSection
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_language_model_class, get_text_prefix, is_encoder, list_classifier_modules
+from fairlead.models.fast import dora, lora_layers
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
 from fairlead.models.lora.targets import (
@@ -121,6 +122,8 @@ def add_adapters(
                     module.lora_dropout[name] = nn.Dropout(adapter.settings.dropout)
         if adapter.start is not None:
             _load_weights(wrapped, name, adapter.start)
+        elif adapter.settings.method == "dora":
+            dora.reset_magnitudes(lora_layers.list_supported(wrapped), name)
     _cast_around_saved_modules(wrapped, base_dtype or model.dtype)
     for module in wrapped.modules():
         if hasattr(module, "lora_A"):

@@ -156,7 +156,8 @@ class RoleNetworks(nn.Module):
             role_layout.disable_input_casting(self)
 
         dtype = base.model.dtype if base.place is None else base.place.dtype
-        if self.is_peft and (self._autocast is not None or dtype.itemsize == 2 or computes_in_half(base.model)):
+        has_dora = self.is_peft and any(getattr(each, "use_dora", False) for each in self.network.peft_config.values())
+        if has_dora or (self.is_peft and (self._autocast or dtype.itemsize == 2 or computes_in_half(base.model))):
             lora_layers.install(self, self.fast_paths, self._autocast)
         needs_casts = self._autocast is not None and dtype == torch.float32
         experts.install(self, self.fast_paths, self.device, needs_casts=needs_casts)

@@ -40,6 +40,8 @@ class FrozenWeights:
         parameters = [parameter for layer in layers for parameter in layer.parameters()]
         if any(parameter.requires_grad for parameter in parameters) or not is_available():
             return None
+        if any(getattr(module, "lora_variant", None) for module in modules):  # DoRA also scales the frozen weight.
+            return None
         versions = [(parameter.data_ptr(), parameter._version) for parameter in parameters]
         if layers not in self._copies or self._copies[layers][0] != versions:
             self._copies[layers] = versions, _pack(layers)

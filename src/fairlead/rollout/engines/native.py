@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from fairlead.data.rendering.render import Renderer
+from fairlead.models.fast.lora_layers import hold_dora_scales
 from fairlead.models.lm_head import use_sampling_head
 from fairlead.models.roles import Models
 from fairlead.models.roles.shards import GATHERED_SAMPLING
@@ -246,6 +247,7 @@ def decoding(models: Models, role: str) -> Iterator[Any]:
         network.eval()
         try:
             with ExitStack() as stack:
+                stack.enter_context(hold_dora_scales(network))
                 dtype = models._autocast or network.dtype
                 # These checks need the layers as they are.
                 if not allows_continuous_batching(models, network) and choose_reader(models, network) is not Reader:

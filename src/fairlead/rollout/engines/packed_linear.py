@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fairlead.models.architecture import is_multimodal, list_other_modalities
-from fairlead.models.fast import kernels, lora_layers
+from fairlead.models.fast import dora, kernels, lora_layers
 from fairlead.models.loading.quantize import is_weight_only_int8
 from fairlead.ops import onednn
 from fairlead.ops.half_precision import add_to_product
@@ -115,7 +115,11 @@ def _has_unknown_forward(module: Any) -> bool:
 
 
 def _has_plain_lora(module: Any, class_name: str) -> bool:
-    is_special = module.merged or module.lora_variant or any(module.lora_bias.values())
+    """DoRA counts as plain where `lora_layers` computes it."""
+    has_unknown_variant = module.lora_variant and not (
+        lora_layers.is_installed(module) and len(module.active_adapters) == 1
+    )
+    is_special = module.merged or has_unknown_variant or any(module.lora_bias.values())
     return type(module).__name__ == class_name and not is_special
 
 
@@ -146,12 +150,13 @@ def is_packable(module: Any) -> bool:
 def merge_lora_weights(module: Any) -> tuple[Tensor, Tensor | None]:
     """Return the weight [outputs, inputs] with the active adapters merged in, and the bias."""
     layer = module.base_layer if hasattr(module, "lora_A") else module
-    weight = layer.weight
-    if layer is not module and not module.disable_adapters:
-        for name in module.active_adapters:
-            if name in module.lora_A:
-                weight = weight + module.get_delta_weight(name)
-    return weight.t() if type(layer).__name__ == "Conv1D" else weight, layer.bias
+    orient = Tensor.t if type(layer).__name__ == "Conv1D" else Tensor.detach
+    weight = orient(layer.weight)
+    for name in dora.list_active(module) if layer is not module else ():
+        weight = weight + orient(module.get_delta_weight(name))
+        if dora.is_dora(module, name):
+            weight = weight * dora.get_scale(module, name)[:, None]
+    return weight, layer.bias
 
 
 def build_plain_matmul(module: Any, dtype: torch.dtype, cast: Cast = Tensor.to) -> Matmul:
@@ -162,8 +167,9 @@ def build_plain_matmul(module: Any, dtype: torch.dtype, cast: Cast = Tensor.to) 
     """
     layer = module.base_layer if hasattr(module, "lora_A") else module
     weight = layer.weight.t() if type(layer).__name__ == "Conv1D" else layer.weight
-    is_adapted = layer is not module and not module.disable_adapters
-    names = [name for name in module.active_adapters if name in module.lora_A] if is_adapted else []
+    names = dora.list_active(module) if layer is not module else []
+    if any(dora.is_dora(module, name) for name in names):
+        return module
     factors = [
         (cast(module.lora_A[name].weight, dtype), cast(module.lora_B[name].weight, dtype).t(), module.scaling[name])
         for name in names
