@@ -63,13 +63,15 @@ class Episode:
     ending: str
     """One of `ENDINGS`."""
     counts: Mapping[str, int]
-    """The number of ``calls``, and of ``failures`` among them."""
+    """The number of ``calls``, of ``failures`` among them, and of turns with a ``malformed`` call."""
     environment: Any = field(default=None, compare=False)
     get_reward: Callable[[], Any] | None = field(default=None, compare=False)
     score: float | None = None
     """The score that the agent returned."""
     metrics: Mapping[str, float] = field(default_factory=dict[str, float])
     """The numbers that the agent returned in addition to its score."""
+    error: str = ""
+    """The exception that the agent raised."""
 
 
 @dataclass(frozen=True, slots=True)

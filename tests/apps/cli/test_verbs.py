@@ -58,6 +58,7 @@ VERBS = {
     "studio",
     "doctor",
     "label",
+    "episodes",
 }
 Command = Callable[..., tuple[str, str]]
 

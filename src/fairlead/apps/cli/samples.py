@@ -16,6 +16,7 @@ from fairlead.apps.cli.output import (
     JudgePrompt,
     MaxNewTokens,
     NumPrompts,
+    RunFolder,
     Seed,
     Settings,
     Temperature,
@@ -264,6 +265,23 @@ def report(
     from fairlead.results.report import build_report
 
     print(build_report(runs, out or find_results_folder(runs[0]) / "report.html", before=before))
+
+
+def episodes(
+    run: RunFolder,
+    count: Annotated[int, typer.Option(min=1, help="Number of episodes to show.")] = 5,
+    round_number: Annotated[int | None, typer.Option("--round", help="The round, from 0. Default: the last.")] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Show the worst episodes of a run with tools or an agent.
+
+    Those that failed, reached a limit or had a malformed call come first, and then those with the lowest scores.
+    """
+    from fairlead.results.diagnostics.runs import read_run
+    from fairlead.results.report.episodes import find_worst_episodes, format_episodes
+
+    chosen, rows = find_worst_episodes(read_run(run), round_number, count)
+    print_result({"round": chosen, "episodes": rows}, as_json, format_episodes(chosen, rows))
 
 
 def _parse_rewards(rewards: list[str]) -> dict[str, str]:

@@ -32,7 +32,7 @@ from fairlead.apps.cli.output import (
     print_resolved,
     print_result,
 )
-from fairlead.apps.cli.samples import evaluate, generate, label, report, score, select
+from fairlead.apps.cli.samples import episodes, evaluate, generate, label, report, score, select
 from fairlead.apps.cli.trained import chat, compare, export, merge, push, serve, studio
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.run.start import import_trainer
@@ -411,7 +411,7 @@ COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
         "select": select,
         "label": label,
     },
-    "Evaluate": {"evaluate": evaluate, "compare": compare, "report": report, "studio": studio},
+    "Evaluate": {"evaluate": evaluate, "compare": compare, "report": report, "episodes": episodes, "studio": studio},
     "Use a model": {"chat": chat, "serve": serve, "merge": merge, "export": export, "push": push},
 }
 """The commands, grouped and ordered as in `--help`."""

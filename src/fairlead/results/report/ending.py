@@ -27,6 +27,7 @@ from fairlead.results.diagnostics.runs import (
 )
 from fairlead.results.diagnostics.voting import format_vote_command, offers_votes
 from fairlead.results.diagnostics.wording import format_brief_verdict, format_verdict
+from fairlead.results.report.episodes import describe_rates, list_rounds
 from fairlead.results.report.samples import extract_prompts
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.phases import PREFIX
@@ -51,6 +52,7 @@ def format_run_summary(folder: Path, width: int | None = None) -> str:
     sections = (
         _format_model(run),
         _format_verdict(run),
+        _format_episodes(run),
         _format_samples(run, _resolve_width(width)),
         _format_next_commands(run, width or _resolve_width(width)),
     )
@@ -62,7 +64,7 @@ def format_brief_summary(folder: Path) -> str:
     """Summarise a pipeline's result: its time, its verdict, two examples and the next command."""
     run = read_run(folder)
     verdict = format_brief_verdict(as_mapping(run.summary.get("verdict")), _list_changed_responses(folder))
-    lines = [*_format_model(run), escape_control_characters(verdict)]
+    lines = [*_format_model(run), escape_control_characters(verdict), *_format_episodes(run)]
     if offers_votes(run.recipe, run.manifest, run.summary):
         lines.append(f"  Judge it yourself: {format_vote_command(folder)}")
     return "\n".join(lines)
@@ -167,6 +169,14 @@ def _format_verdict(run: Run) -> Iterator[str]:
     verdict = as_mapping(run.summary.get("verdict"))
     if verdict:
         yield escape_control_characters(format_verdict(verdict))
+
+
+def _format_episodes(run: Run) -> Iterator[str]:
+    trained = run if run.trained_in == run.path else read_run(run.trained_in)
+    if rates := describe_rates(trained):
+        yield rates
+        if list_rounds(run):
+            yield f"  Read the worst episodes: fairlead episodes {system.quote(str(run.path))}"
 
 
 def _format_samples(run: Run, width: int) -> Iterator[str]:
