@@ -85,7 +85,8 @@ demo-seeds: environment
 test-envs: environment
 	@bash scripts/beside transformers-4 'transformers==4.57.*'
 	@bash scripts/beside lm-eval lm-eval==0.4.13
-	@bash scripts/beside agents openai-agents==0.30.0 openenv==0.10.0
+	@bash scripts/beside agents openai-agents==0.30.0 openenv==0.10.0 langchain==1.7.1 langchain-openai==1.8.11 \
+		'pydantic-ai-slim[openai]==2.85.0' smolagents==1.26.2
 
 # The tests run offline, so the chat model that some of them train must be in the cache.
 test-model: environment

@@ -7,7 +7,7 @@ A row of tasks.jsonl is {"item": "nuts", "stock": {"bolts": 12, "nuts": 57}}.
 
 from typing import Any
 
-from agents import Agent, AgentsException, OpenAIChatCompletionsModel, Runner, function_tool, set_tracing_disabled
+from agents import Agent, AgentsException, OpenAIProvider, RunConfig, Runner, function_tool, set_tracing_disabled
 from openai import AsyncOpenAI
 
 set_tracing_disabled(True)  # The SDK would otherwise send every episode to OpenAI.
@@ -20,9 +20,10 @@ async def solve(row: dict[str, Any], base_url: str, api_key: str) -> float:
         return str(row["stock"].get(item, "There is no such item."))
 
     async with AsyncOpenAI(base_url=base_url, api_key=api_key) as client:
-        clerk = Agent(name="clerk", model=OpenAIChatCompletionsModel("policy", client), tools=[count])
+        clerk = Agent(name="clerk", tools=[count])
+        config = RunConfig(model_provider=OpenAIProvider(openai_client=client))
         try:
-            result = await Runner.run(clerk, f"How many {row['item']} are in stock?", max_turns=4)
+            result = await Runner.run(clerk, f"How many {row['item']} are in stock?", max_turns=4, run_config=config)
         except AgentsException:  # The model has used too many turns, or has called a tool that does not exist.
             return 0.0
 

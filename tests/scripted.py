@@ -35,13 +35,14 @@ def build_tokenizer(template=PLAIN, phrases=()):
 
 
 @torch.no_grad()
-def save_scripted_model(folder, script, template=PLAIN):
+def save_scripted_model(folder, script, template=PLAIN, context_length=2048):
     """``script`` maps `START` or a phrase to the probabilities of the next one. Any other phrase ends the response."""
     phrases = [
         each for each in dict.fromkeys(each for following in script.values() for each in following) if each != END
     ]
     tokenizer = build_tokenizer(template, phrases)
     sizes = {"hidden_size": WIDTH, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    sizes["max_position_embeddings"] = context_length
     model = LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), eos_token_id=1, pad_token_id=0, **sizes))
     for weight in (model.lm_head.weight, *model.model.layers.parameters()):
         weight.zero_()

@@ -14,8 +14,10 @@ from pathlib import Path
 import pytest
 import torch
 from tests.episodes import DIALOGUE, QUIET, TEMPLATE, ask, read_rows, read_weights, user
+from tests.evaluation.judges import serve_mock_judge
 from tests.inference.serving.servers import free_port, start_server
 from tests.ranks import launch_ranks
+from tests.scripted import END, PLAIN, add_calls, save_scripted_model
 from typer.testing import CliRunner
 
 import fairlead
@@ -27,6 +29,7 @@ from fairlead.data.sources import write_jsonl
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.models.loading.load import train_tokenizer
 from fairlead.ops.sampling import stream_key
+from fairlead.results.report.ending import format_run_summary
 
 pytestmark = pytest.mark.whole_runs
 ROOT = Path(__file__).parents[2]
@@ -232,6 +235,60 @@ def test_the_guides_agent_learns_to_call_its_tool_and_every_view_shows_its_episo
     assert (row["response"], row["episode"]["score"], row["episode"]["calls"]) == ("2", 1.0, 1)
 
 
+def judge_episodes(question):
+    """Like a rubric that asks for a look-up. It adds a point for the first position, as real judges tend to."""
+    episodes = re.findall(r"<response[^>]*>(.*?)</response>", question, re.S)
+    ratings = [8 if '"role": "tool"' in episode else 2 for episode in episodes]
+    if "Compare the" not in question:
+        return str(ratings[0])
+    return json.dumps({number: rating + (number == 1) for number, rating in enumerate(ratings, 1)})
+
+
+def test_an_agent_without_a_score_learns_from_a_judge_that_ranks_its_episodes(clerk, tasks, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path.cwd()))
+    code = "from my_agent import solve\ndef play(*arguments):\n    return {'correct': solve(*arguments)}"
+    Path("unscored_agent.py").write_text(code)
+    settings = [f"model.path={clerk}", "data.path=tasks.jsonl", *SHORT, "train.steps=6", "grpo.eval_samples=2"]
+    with serve_mock_judge(judge_episodes) as (url, questions):
+        reward = f"grpo.reward={{judge: '{url}', rubric: It looks the item up., rank: true}}"
+        output = run_command("train", "grpo", *settings, "grpo.agent=unscored_agent:play", reward)
+
+    metrics = read_rows(Path("runs/grpo/metrics.jsonl"))
+    first, *_, last = [row["eval/agent/correct"] for row in metrics if "eval/agent/correct" in row]
+    assert last > first + 0.3 and any("agent/correct" in row for row in metrics)
+    assert json.loads(Path("runs/grpo/summary.json").read_text())["verdict"]["change"]["low"] > 0
+    assert any("Compare the" in question and '{"name": "count"' in question for question in questions)
+    assert "malformed calls" in output and "fairlead episodes runs/grpo" in output
+
+
+def test_the_run_reports_what_went_wrong_and_one_command_shows_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    good, bad = '<call>{"name": "count", "arguments": {}}', '<call>{"name": '
+    save_scripted_model("model", {"": {good: 0.5, bad: 0.5}}, add_calls(PLAIN))
+    tools = [{"type": "function", "function": {"name": "count"}}]
+    malformed, crashes = [], []
+
+    def solve(row, url, key):
+        malformed.append(not ask(url, key, [user("Count.")], tools=tools).tool_calls)
+        crashes.append(row["n"] == 0)
+        return {"score": 1 / row["n"], "size": 7}
+
+    settings = QUIET | {"train.steps": 1, "data.eval_fraction": 0, "train.num_samples": 0, "train.check_prompts": 0}
+    settings |= {"grpo.rollout_size": 4, "grpo.num_samples": 4, "grpo.max_new_tokens": 4, "train.safeguards": False}
+    settings |= {"optim.learning_rate": 1e-5, "optim.kl_budget": None}
+    run = fairlead.train("grpo", settings, model="model", data=[{"n": n} for n in range(4)], agent=solve).path
+
+    assert len(malformed) == 16 and 0 < sum(malformed) < 16
+    bad_calls, failed = (f"{sum(flags) / 16:.0%}" for flags in (malformed, crashes))
+    assert f"malformed calls {bad_calls} -> {bad_calls}, failed episodes {failed} -> {failed}" in format_run_summary(
+        run
+    )
+    shown = run_command("episodes", run, "--count", 2)
+    assert "--- agent_error" in shown and "[error] ZeroDivisionError" in shown
+    assert re.search(r"--- malformed_call, score [\d.]+, size 7\n\[user\] Count\.\n<call>\{\"name\":", shown)
+    assert "has no round 5" in str(CliRunner().invoke(app, ["episodes", str(run), "--round", "5"]).exception)
+
+
 def test_align_trains_an_agent(clerk, tasks):
     settings = [*SHORT, "train.steps=1", "grpo.eval_samples=1", "train.check_prompts=0"]
     result = fairlead.align(settings, model=clerk, data="tasks.jsonl", agent="my_agent:solve")
@@ -245,6 +302,8 @@ def test_align_trains_an_agent(clerk, tasks):
 # --- outside packages -------------------------------------------------------------------------------------------------
 
 OFFLINE = {"GRADIO_ANALYTICS_ENABLED": "False", "FASTMCP_CHECK_FOR_UPDATES": "off", "UV_OFFLINE": "1"}
+OFFLINE |= {"OPENAI_AGENTS_DISABLE_TRACING": "1", "LANGSMITH_TRACING": "false", "OTEL_SDK_DISABLED": "true"}
+OFFLINE |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
 def train_example(name, model, *settings):
@@ -263,6 +322,38 @@ def test_an_agent_of_the_openai_agents_sdk_continues_its_row(clerk, tasks):
     assert with_calls and any(row["score"] for row in with_calls)
     assert not any("branch" in message for row in rows for message in row["episode"]["messages"])
     assert not any(row["episode"]["ending"] == "agent_error" for row in rows)
+
+
+@pytest.mark.slow
+@needs_packages
+@pytest.mark.parametrize("framework", ["agents_sdk", "langchain", "pydantic_ai", "smolagents"])
+def test_an_agent_of_a_framework_trains_and_then_calls_the_served_model(framework, tmp_path, monkeypatch):
+    """The model writes a few letters at random, so its calls and its JSON are valid only because they are enforced."""
+    monkeypatch.chdir(tmp_path)
+    letters = {'"': 0.3, "a": 0.3, "b": 0.3, END: 0.1}
+    save_scripted_model("model", dict.fromkeys(["", '"', "a", "b"], letters), add_calls(PLAIN), context_length=16384)
+    write_jsonl(Path("tasks.jsonl"), [{"item": "nuts"}, {"item": "bolts"}])
+
+    def run_python(*arguments):
+        variables = os.environ | OFFLINE | {"PYTHONPATH": str(ROOT / "src")}
+        return subprocess.run(
+            [PACKAGES / "python", *arguments], check=True, env=variables, stdout=subprocess.PIPE
+        ).stdout
+
+    agents = ROOT / "tests/end_to_end/framework_agents.py"
+    settings = ["model.path=model", "data.path=tasks.jsonl", "data.max_length=16000", "data.eval_fraction=0"]
+    settings += ["grpo.rollout_size=2", "grpo.num_samples=4", "grpo.max_new_tokens=6000", "train.steps=1"]
+    settings += ["train.num_samples=0", "train.check_prompts=0", "train.safeguards=false", "train.retention=false"]
+    run_python("-m", "fairlead", "train", "grpo", *settings, f"grpo.agent={agents}:with_{framework}")
+
+    episodes = [row["episode"] for row in read_rows(Path("runs/grpo/rounds/000/scored.jsonl"))]
+    assert [episode["ending"] for episode in episodes] == ["answered"] * 8
+    assert not any(episode.get("malformed") for episode in episodes) and any(each.get("calls") for each in episodes)
+    step = read_rows(Path("runs/grpo/metrics.jsonl"))[-1]
+    assert step["grad_norm"] > 0 and step["rollout/sampler_difference"] < 1e-4
+
+    with start_server(Path("runs/grpo"), tmp_path, tmp_path) as url:
+        assert float(run_python(agents, framework, url, "secret").splitlines()[-1]) >= 0
 
 
 @pytest.mark.slow

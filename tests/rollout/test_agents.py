@@ -398,6 +398,37 @@ def test_a_result_that_is_no_score_is_refused(models):
         score(rollouts)
 
 
+def test_an_agent_may_return_metrics_with_or_without_a_score(models):
+    def solve(row, url, key):
+        ask(url, key, [user("a")])
+        return {"score": 2, "called": True, "steps": None} if row["number"] else {"called": False, "steps": 3}
+
+    rollouts = play(models, solve, num_samples=1)
+    metrics = measure_episodes(list(map(build_episode_fields, rollouts)))
+    assert [each.episode.score for each in rollouts] == [None, 2.0]
+    assert (metrics["agent/called"], metrics["agent/steps"], metrics["episodes/failed"]) == (0.5, 3.0, 0.0)
+    with pytest.raises(TrainingError, match=r"returned answer='4' for row \d, which is not a finite number"):
+        play(models, lambda row, url, key: {"score": 1, "answer": "4"})
+
+
+def test_a_response_id_continues_the_tokens_of_its_own_episode_only(models):
+    identifiers = []
+
+    def solve(row, url, key):
+        create = partial(open_client().with_options(base_url=url, api_key=key).responses.create, model="x")
+        for other in identifiers:
+            with pytest.raises(openai.BadRequestError, match="not among the stored responses"):
+                create(input="a", previous_response_id=other)
+        identifiers.append(create(input=row["prompt"]).id)
+        create(input="why?", previous_response_id=identifiers[-1])
+
+    def solve_with_chat(row, url, key):
+        ask(url, key, [user(row["prompt"]), ask(url, key, [user(row["prompt"])]), user("why?")])
+
+    rollouts, expected = (play(models, each, agent={"concurrency": 1}) for each in (solve, solve_with_chat))
+    assert list_endings(rollouts) == ["answered"] * 6 and group_by_prompt(rollouts, 3) == group_by_prompt(expected, 3)
+
+
 def test_a_mistake_in_the_setup_is_named(models):
     with pytest.raises(ConfigError, match="cannot be called with a row, a URL and a key"):
         Agent(lambda row: 0)

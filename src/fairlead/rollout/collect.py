@@ -20,10 +20,10 @@ from fairlead.data.pack import micro_batches, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics.diversity import measure_diversity
-from fairlead.rollout.agents.agent import build_failure_error, has_failed
+from fairlead.rollout.agents.agent import build_failure_error
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
 from fairlead.rollout.engines.remote import ServerSampler
-from fairlead.rollout.episodes.metrics import measure_episodes
+from fairlead.rollout.episodes.metrics import has_failed, measure_episodes
 from fairlead.rollout.episodes.sampler import EpisodeSampler, find_servers
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.measure import measure_tokens

@@ -112,7 +112,9 @@ def build_episode_fields(rollout: Rollout) -> Row:
         return {}
     counts = {name: episode.counts.get(name, 0) for name in ("calls", "failures")} if rollout.prompt.tools else {}
     score = {} if episode.score is None else {"score": episode.score}
-    return {"episode": {"messages": list(episode.messages), "ending": episode.ending, **counts, **score}}
+    details = {"malformed": episode.counts.get("malformed"), "metrics": dict(episode.metrics), "error": episode.error}
+    details = {name: value for name, value in details.items() if value}
+    return {"episode": {"messages": list(episode.messages), "ending": episode.ending, **counts, **score, **details}}
 
 
 def is_sample(row: Mapping[str, Any]) -> bool:

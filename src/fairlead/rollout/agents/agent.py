@@ -14,11 +14,11 @@ from urllib.request import getproxies, proxy_bypass
 
 from fairlead.errors import ConfigError, TrainingError, describe_error
 from fairlead.rollout.agents.endpoint import AgentEndpoint
-from fairlead.rollout.episodes.metrics import count_turns
+from fairlead.rollout.episodes.metrics import has_failed
 from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.rewards.calls import schedule_awaitable
 from fairlead.rollout.settings import AGENT_CONCURRENCY, AGENT_HOST, AGENT_TIMEOUT
-from fairlead.types import FAILURES, Sampling
+from fairlead.types import Sampling
 from fairlead.utils import messages, system
 from fairlead.utils.imports import load_callable
 from fairlead.utils.threads import start_thread
@@ -135,11 +135,6 @@ async def _keep_loop_alive(result: Awaitable[Any]) -> Any:
         return await result
     except SystemExit as error:
         raise RuntimeError(f"the agent called sys.exit({error.code!r})") from error
-
-
-def has_failed(episode: Mapping[str, Any]) -> bool:
-    """Return whether the `episode` field of a row ended in a failure, or without any turn of the policy."""
-    return episode["ending"] in FAILURES or not count_turns(episode)
 
 
 def build_failure_error(episodes: Sequence[Mapping[str, Any]]) -> TrainingError:

@@ -56,6 +56,8 @@ class Session:
         self.ending = ""
         """It is set as soon as a limit is reached. The agent may go on to compute its score."""
         self.score: float | None = None
+        self.metrics: dict[str, float] = {}
+        self.error = ""
         self.is_over = False
 
         self._answered: list[Call] = []
@@ -67,6 +69,7 @@ class Session:
         self._main_call: Call | None = None
         self._repeats = Counter[tuple[int, ...]]()
         self._is_malformed = False
+        self._num_malformed = 0
         self._filler: Rollout | None = None
 
     @property
@@ -159,6 +162,7 @@ class Session:
         call.reply = choice.message
         call.can_continue = choice.is_whole
         self._is_malformed = choice.is_malformed
+        self._num_malformed += choice.is_malformed
         self._answered.append(call)
         self.idle_items[request.item] = call.ids
         self._num_tokens += len(response.ids)
@@ -189,15 +193,17 @@ class Session:
 
     def build_rollout(self) -> Rollout:
         """Join the turns. The rollout's prompt is the first request, with the row's columns."""
+        outcome = Episode((), self.ending, {}, score=self.score, metrics=self.metrics, error=self.error)
         if not self._answered:
             assert self._filler is not None
             empty_turn = Message(role="assistant", content="", counts=False)  # Rewards expect a last turn.
-            episode = Episode((empty_turn,), self.ending, {}, score=self.score)
+            episode = replace(outcome, messages=(empty_turn,))
             return replace(self._filler, text="", unstripped="", finished=True, episode=episode)
 
         by_time = conversations.sort_by_time(self._answered)
         transcript = tuple(conversations.write_transcript(by_time))
-        episode = Episode(transcript, self.ending, dict(conversations.count_tool_calls(by_time)), score=self.score)
+        counts = {**conversations.count_tool_calls(by_time), "malformed": self._num_malformed}
+        episode = replace(outcome, messages=transcript, counts=counts)
 
         calls = conversations.sort_by_row(self._answered)
         prompt_ids, inserts = conversations.lay_out(calls)

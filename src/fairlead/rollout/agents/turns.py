@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,11 +14,12 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from fairlead.data.rendering.render import Renderer
-from fairlead.errors import TrainingError
-from fairlead.rollout.agents.agent import Agent, build_failure_error, has_failed
+from fairlead.errors import TrainingError, describe_error
+from fairlead.rollout.agents.agent import Agent, build_failure_error
 from fairlead.rollout.agents.session import Session, SessionSettings
 from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.slot_decoder import Request
+from fairlead.rollout.episodes.metrics import has_failed
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import Patience, Task
 from fairlead.rollout.protocol.fields import RequestError
@@ -27,6 +28,7 @@ from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.rewards.validate import require_finite
 from fairlead.rollout.rows import build_episode_fields
 from fairlead.types import Rollout, Sampling, Tools
+from fairlead.utils.credentials import mask_urls
 
 POLL_SECONDS = 0.1
 """While nothing happens, the time limits are checked this often."""
@@ -34,6 +36,7 @@ START_SECONDS = 0.1
 """Sampling waits up to this long per agent for their first requests. Creating a client takes a few hundredths of a
 second, and prompts that arrive together share one pass.
 """
+MAX_ERROR_LENGTH = 300
 MIN_EPISODES = 8
 """An agent that has never worked is given up once a batch of at least this size has failed entirely."""
 
@@ -158,10 +161,10 @@ class AgentTurns:
         if (error := result.exception()) is not None:
             if not session.ending:  # Otherwise the error is the refusal of a call beyond a limit.
                 self._agent.report_crash(error, session.task.prompt.place)
+            session.error = mask_urls(describe_error(error))[:MAX_ERROR_LENGTH]
             return self._end(session, "agent_error")
 
-        if (score := result.result()) is not None:
-            session.score = _read_score(score, self._agent.name, session.task.prompt.place)
+        session.score, session.metrics = _read_result(result.result(), self._agent.name, session.task.prompt.place)
         self._end(session)
 
     def _end(self, session: Session, failure: str = "") -> None:
@@ -194,11 +197,17 @@ class AgentTurns:
         return rollouts
 
 
-def _read_score(value: Any, name: str, place: str) -> float:
-    try:
-        return require_finite(value, name, "")
-    except TrainingError:
-        raise TrainingError(
-            f"the agent {name} returned {value!r:.80} for {place or 'a row'}, which is not a finite number",
-            hint="return the episode's score, or None if other rewards score it",
-        ) from None
+def _read_result(result: Any, name: str, place: str) -> tuple[float | None, dict[str, float]]:
+    """Return the score and the metrics of an agent that has returned a number, a dictionary of numbers, or None."""
+    numbers: dict[str, float] = {}
+    for key, value in result.items() if isinstance(result, Mapping) else [("score", result)]:
+        try:
+            numbers |= {} if value is None else {str(key): require_finite(value, name, "")}
+        except TrainingError:
+            returned = f"{key}={value!r:.80}" if isinstance(result, Mapping) else f"{value!r:.80}"
+            raise TrainingError(
+                f"the agent {name} returned {returned} for {place or 'a row'}, which is not a finite number",
+                hint='return the episode\'s score, a dictionary such as {"score": 1, "called": True}, or None if other '
+                "rewards score it",
+            ) from None
+    return numbers.pop("score", None), numbers

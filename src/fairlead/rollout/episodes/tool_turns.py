@@ -180,6 +180,8 @@ class ToolTurns:
 
     def _end(self, state: _State, ending: str) -> bool:
         state.ending = ending
+        if ending == "malformed_call":
+            state.counts["malformed"] += 1
         self.num_ended += 1
         return False
 

@@ -237,6 +237,10 @@ class JudgeSource(_Source):
     """Scores range from 1 to this number."""
     concurrency: int = Field(default=8, ge=1)
     """Maximum number of concurrent requests. Fewer are sent while the server is rate-limiting."""
+    rank: bool = False
+    """In training, show the judge all responses or episodes of a prompt in one request, in random order, so that it
+    scores them against each other. Evaluations still score each one alone.
+    """
 
     @property
     def called(self) -> str:

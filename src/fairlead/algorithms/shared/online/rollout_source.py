@@ -374,7 +374,7 @@ def compute_rollout_metrics(experience: Experience) -> dict[str, float]:
         "rollout/longest": float(max(lengths)),
         "rollout/finished": float(experience.finished.float().mean()),
         **{
-            name if name.startswith(("episodes/", "tools/")) else f"rollout/{name}": value
+            name if name.startswith(("episodes/", "tools/", "agent/")) else f"rollout/{name}": value
             for name, value in experience.measured.items()
         },
     }

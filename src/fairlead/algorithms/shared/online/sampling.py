@@ -28,6 +28,7 @@ from fairlead.ops.convert import to_list
 from fairlead.rollout.collect import Collector, Experience
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.filters import FilterSettings
+from fairlead.rollout.rewards.group_judge import rank_in_groups
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
 from fairlead.rollout.token_data import PerToken
 from fairlead.types import Prompt, Sampler
@@ -102,7 +103,7 @@ def build_collector(
 
     collector = Collector(
         sampler=engine,
-        reward=reward,
+        reward=rank_in_groups(reward, settings.num_samples),
         models=stage.models,
         renderer=stage.renderer,
         screen=open_response_filter(stage),
