@@ -20,7 +20,7 @@ PYTEST = .venv/bin/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
 .PHONY: help environment demo test test-long quick test-changed slow test-devices census selftest lint docs bench clean \
-	check wheel demo-world demo-seeds test-envs test-model test-newest test-lowest test-vllm fuzz chaos mutants peers
+	check wheel demo-world demo-seeds test-envs test-model test-installed test-newest test-lowest test-vllm fuzz chaos mutants peers
 
 help: ## list the main targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -92,6 +92,9 @@ test-envs: environment
 test-model: environment
 	@.venv/bin/python -c 'from benchmarks.common.inputs import real_model; real_model()'
 
+test-installed:
+	@bash scripts/test-installed $(ARGS)
+
 test-newest:
 	@bash scripts/test-versions newest $(ARGS)
 
@@ -99,6 +102,8 @@ test-lowest:
 	@bash scripts/test-versions lowest $(ARGS)
 
 test-vllm: environment test-model
+	@bash scripts/vllm released
+	.venv-vllm-released/bin/python -m pytest -m "" tests/rollout/engines/test_vllm.py tests/rollout/engines/test_vllm_interface.py $(ARGS)
 	@bash scripts/vllm
 	.venv-vllm/bin/python -m pytest -m "" tests/rollout/engines/test_vllm.py tests/real_model/test_vllm.py $(ARGS)
 	.venv/bin/python -m pytest -m "" tests/readers -k vllm

@@ -184,7 +184,7 @@ def read_lower_bounds() -> dict[str, str]:
         *(r for extra in project["optional-dependencies"].values() for r in extra),
     ]
     matches = {
-        r: re.fullmatch(r"([\w-]+)(?:\[.+\])?>=([\d.]+)", r)
+        r: re.fullmatch(r"([\w-]+)(?:\[.+\])?>=([\d.]+)(?:,<[\d.]+)?", r)
         for r in requirements
         if not r.startswith("fairlead-align[")
     }

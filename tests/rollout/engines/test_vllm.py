@@ -217,10 +217,10 @@ def test_the_installed_vllm_has_the_worker_method_and_output_fields_that_are_use
     method, kwargs = call.args[0], call.keywords[0].value
     assert isinstance(method, ast.Constant) and isinstance(kwargs, ast.Dict)
     names = {key.value for key in kwargs.keys if isinstance(key, ast.Constant)}
-    for path in (("v1", "worker", "gpu_model_runner.py"), ("v1", "worker", "gpu", "model_runner.py")):
-        signature = _get_signature(_parse_vllm_source(*path), "GPUModelRunner", str(method.value))
-        takes_any = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
-        assert takes_any or names <= set(signature.parameters)
+    runner = _parse_vllm_source("v1", "worker", "gpu", "model_runner.py")
+    signature = _get_signature(runner, "GPUModelRunner", str(method.value))
+    takes_any = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
+    assert takes_any or names <= set(signature.parameters)
     _get_signature(_parse_vllm_source("v1", "worker", "gpu_worker.py"), "Worker", str(method.value))
     outputs = _parse_vllm_source("outputs.py")
     assert {"token_ids", "logprobs", "sampling_mask"} <= _get_fields(outputs, "CompletionOutput")

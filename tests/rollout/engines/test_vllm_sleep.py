@@ -5,6 +5,7 @@ import sys
 from types import ModuleType, SimpleNamespace
 
 import pytest
+import torch
 from tests.tiny import build_tiny_models, build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer
@@ -109,3 +110,13 @@ def test_the_turns_of_an_episode_share_one_load_and_its_limit_and_do_not_wait_fo
     sent = [(prompt["prompt_token_ids"], parameters.max_tokens) for prompt, parameters in llm.requests]
     assert sent == [([9], 8), ([5, 6], 8), ([5, 6, 40, 7], 6)] and finished == [1, 1, 0]
     assert llm.num_loads == 1 and not llm.resident
+
+
+def test_the_matmul_precision_survives_what_vllm_sets():
+    torch.set_float32_matmul_precision("high")
+    try:
+        with vllm._preserve_process_state():
+            torch.set_float32_matmul_precision("highest")  # Its GPU worker does this when it starts.
+        assert torch.get_float32_matmul_precision() == "high"
+    finally:
+        torch.set_float32_matmul_precision("highest")

@@ -28,7 +28,7 @@ from fairlead.utils.server_guard import LOOPBACK, Guard, Rules
 ENGINES = ("auto", "vllm", "transformers")
 API_KEY_VARIABLE = "FAIRLEAD_API_KEY"
 """The environment variable that supplies the API key if none is passed."""
-_VLLM_PARSERS = {
+VLLM_PARSERS = {
     "<function=": "qwen3_coder",
     "<arg_key>": "glm45",
     "<|tool_call>call:": "gemma4",
@@ -144,5 +144,5 @@ def list_tool_options(folder: Path) -> list[str]:
         syntax = find_call_syntax(Renderer(load_tokenizer(str(folder)), template="chat", max_length=NO_LIMIT))
     except DataError:
         return []
-    parser = next((name for marker, name in _VLLM_PARSERS.items() if marker in repr(syntax)), None)
+    parser = next((name for marker, name in VLLM_PARSERS.items() if marker in repr(syntax)), None)
     return ["--enable-auto-tool-choice", "--tool-call-parser", parser] if parser else []

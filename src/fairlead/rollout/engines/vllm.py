@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import gc
 import importlib.util
-import json
 import math
 import os
 import random
@@ -81,8 +80,8 @@ def build_turn_parameters(
     """Return the parameters of one turn of an episode, which may use the tokens that the episode has left."""
     (episode,) = list_parameters(renderer, turn.adapt(sampling), key, turn.keyed_item, 1)
     room = turn.limit or episode["max_tokens"] - turn.used
-    if turn.grammar is not None:  # Of vLLM's backends, only llguidance reads a grammar in this form.
-        episode["structured_outputs"] = {"grammar": json.dumps({"grammars": [{"lark_grammar": turn.grammar.source}]})}
+    if turn.grammar is not None:
+        episode["structured_outputs"] = {"grammar": turn.grammar.source}
     return episode | {
         "max_tokens": room,
         "min_tokens": min(turn.adapt(sampling).min_new_tokens, room),
