@@ -58,8 +58,17 @@ if TYPE_CHECKING:
         Prompt,
         Ranking,
         Record,
+        Response,
         Text,
         Tools,
+    )
+    from fairlead.types.responses import (
+        build_response,
+        is_empty_response,
+        list_responses,
+        list_turns,
+        map_responses,
+        remove_call_ids,
     )
     from fairlead.types.rollouts import (
         ENDINGS,
@@ -112,6 +121,7 @@ __all__ = [
     "Ranks",
     "Record",
     "ReferenceUse",
+    "Response",
     "Reward",
     "Rollout",
     "RolloutBatch",
@@ -129,15 +139,21 @@ __all__ = [
     "Text",
     "TokenBatch",
     "Tools",
+    "build_response",
     "has_branches",
     "interleave",
+    "is_empty_response",
+    "list_responses",
+    "list_turns",
+    "map_responses",
     "no_progress",
+    "remove_call_ids",
     "split_branches",
     "track_progress",
 ]
 
-_MODULES = ("records", "progress", "observers", "rollouts", "algorithm", "batches", "outputs", "ranks")
-"""The modules that define the names. The first four do not import torch."""
+_MODULES = ("records", "responses", "progress", "observers", "rollouts", "algorithm", "batches", "outputs", "ranks")
+"""The modules that define the names. The first five do not import torch."""
 
 
 if not TYPE_CHECKING:  # A type checker would accept any name from a module that defines __getattr__.

@@ -91,6 +91,14 @@ PAIR_TEMPLATE = "pair"
 Conversation = str | Sequence[Message]
 """A prompt: plain text (one user turn), or the turns before the response."""
 
+Response = str | Message | tuple[Message, ...]
+"""What the assistant did after a prompt.
+
+A turn with nothing but text is a string, and a turn with tool calls or separate reasoning is a `Message`. Several
+turns, with the tool results and user turns between them, are a tuple that begins and ends with the assistant.
+`list_turns` gives the turns of any response, and `build_response` is its inverse.
+"""
+
 
 @_pack_fields("text")
 @dataclass(frozen=True, slots=True)
@@ -107,10 +115,10 @@ Tools = tuple[Mapping[str, Any], ...]
 @_pack_fields("prompt", "response")
 @dataclass(frozen=True, slots=True)
 class Demonstration:
-    """A response to imitate. It is a `Message` if it has a tool call or separate reasoning."""
+    """A response to imitate."""
 
     prompt: Conversation
-    response: str | Message
+    response: Response
     tools: Tools = ()
     finished: bool = True
     """False for a truncated response, which gets no end token."""
@@ -122,8 +130,8 @@ class Preference:
     """Two responses to one prompt. ``margin`` is how much better ``chosen`` is, in reward units."""
 
     prompt: Conversation
-    chosen: str
-    rejected: str
+    chosen: Response
+    rejected: Response
     margin: float | None = None
     tools: Tools = ()
     finished: tuple[bool, bool] = (True, True)
@@ -140,10 +148,11 @@ class Ranking:
     """
 
     prompt: Conversation
-    responses: tuple[str, ...]
+    responses: tuple[Response, ...]
     scores: tuple[float, ...] | None = None
     attributes: Mapping[str, tuple[float | None, ...]] = field(default_factory=dict[str, tuple[float | None, ...]])
     """Each response's score per attribute, such as helpful or harmless. None marks a missing score."""
+    tools: Tools = ()
 
 
 @_pack_fields("prompt", "response")
@@ -152,10 +161,11 @@ class Labelled:
     """One response and whether it is good. The prompt may be empty, as for a review and its sentiment."""
 
     prompt: Conversation
-    response: str
+    response: Response
     label: bool
     finished: bool = True
     """False for a truncated response, which gets no end token."""
+    tools: Tools = ()
 
 
 @_pack_fields("prompt")
@@ -166,7 +176,7 @@ class Prompt:
     prompt: Conversation
     columns: Mapping[str, Any] = field(default_factory=dict[str, Any])
     tools: Tools = ()
-    answer: str | Message | None = field(default=None, compare=False)
+    answer: Response | None = field(default=None, compare=False)
     """A good response, if the row has one. Evaluation reports the policy's perplexity on it."""
     place: str = field(default="", compare=False, repr=False)
     """The file and line of the row, for errors about its columns."""
