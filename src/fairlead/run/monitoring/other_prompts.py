@@ -15,7 +15,7 @@ from fairlead.algorithms.shared.measurement.baseline import as_prompt
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
 from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_RESPONSES, select_preferred
 from fairlead.data.heldout import prompt_key
-from fairlead.data.rendering.drafts import to_message, to_turns
+from fairlead.data.rendering.drafts import to_turns
 from fairlead.errors import RunError
 from fairlead.results.diagnostics.defects import MIN_SHARING_PROMPTS
 from fairlead.results.diagnostics.selection import Purpose
@@ -23,7 +23,7 @@ from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_run_folder
 from fairlead.rollout.rewards.signatures import read_column
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.types import Demonstration, Message, Prompt
+from fairlead.types import Demonstration, Message, Prompt, list_turns
 
 FILE_NAME = "heldout_prompts.json"
 
@@ -80,7 +80,7 @@ def save_heldout_prompts(directory: RunDirectory, stage: RunContext) -> None:
     for record in islice(stage.eval_records, NUM_RESPONSES):
         prompt = add_answer(record)
         label = read_column(prompt.columns, "answer")
-        taught = next((to_message(each.response)["content"] for each in select_preferred([record])), None)
+        taught = next((list_turns(each.response)[0]["content"] for each in select_preferred([record])), None)
         columns = {} if label is None else {"answer": str(label)}
         rows.append({"prompt": prompt.prompt, "columns": columns, "tools": prompt.tools, "answer": taught})
 
