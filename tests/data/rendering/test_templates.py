@@ -244,6 +244,12 @@ def test_a_response_closes_the_think_tag_that_its_prompt_opens(response: str | M
     assert decode(tokenizer, tree.responses[0]) == expected
 
 
+def test_reasoning_is_written_in_tags_if_the_template_has_no_field_for_it() -> None:
+    renderer = build_renderer("chat", forms.build_byte_level_tokenizer(forms.CHATML))
+    response = Message(role="assistant", content="B", reasoning_content="hm")
+    assert renderer.response_text("Q", response) == "<think>\nhm\n</think>\n\nB"
+
+
 def test_reasoning_raises_if_the_template_has_thinking_disabled() -> None:
     no_thinking_template = forms.QWEN_3.replace("assistant\n'", "assistant\n<think>\n\n</think>\n\n'")
     renderer = build_renderer("chat", forms.build_byte_level_tokenizer(no_thinking_template))
@@ -440,10 +446,9 @@ def test_tools_and_tool_calls_are_passed_to_the_chat_template() -> None:
         (forms.ZEPHYR, Demonstration("Q", "B", tools=(TOOL,)), "the tools"),
         (forms.ZEPHYR, Preference("Q", "B", "C", tools=(TOOL,)), "the tools"),
         (forms.ZEPHYR, Demonstration("Q", CALL), "the tool calls of a response"),
-        (forms.CHATML, Demonstration("Q", CALL), "the reasoning of a response"),
     ],
 )
-def test_a_chat_template_that_omits_tools_calls_or_reasoning_raises(chat: str, record: Any, omitted: str) -> None:
+def test_a_chat_template_that_omits_tools_or_calls_raises(chat: str, record: Any, omitted: str) -> None:
     with pytest.raises(
         DataError, match=f"the chat template leaves out {omitted}\nhint: choose a template that supports"
     ):

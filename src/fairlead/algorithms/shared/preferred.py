@@ -11,7 +11,6 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.logprobs import compute_response_logprobs
-from fairlead.data.rendering.drafts import to_message
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError, RunError
 from fairlead.models.loading.folders import resolve_folder
@@ -19,7 +18,7 @@ from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import model_paths
 from fairlead.rollout.rewards.signatures import read_column
 from fairlead.rollout.rows import select_round_prompts
-from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
+from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, build_response, list_turns
 
 FILE_NAME = "preferred.json"
 NUM_RESPONSES = 128
@@ -29,9 +28,21 @@ MAX_RECORDS = 1024
 
 
 def select_preferred(records: Sequence[Any]) -> list[Demonstration]:
-    """Return a fixed random sample of the chosen responses, demonstrations or reference answers in ``records``."""
+    """Return a fixed random sample of the chosen responses, demonstrations or reference answers in ``records``.
+
+    Each has only its first turn, because that is what a response sampled from the same prompt can be compared with.
+    """
+    return list(map(_keep_first_turn, _sample_preferred(records)))
+
+
+def _sample_preferred(records: Sequence[Any]) -> list[Demonstration]:
     positions = select_round_prompts(range(len(records)), min(len(records), MAX_RECORDS), 0, seed=0)
     return [example for position in positions for example in _extract_preferred(records[position])][:NUM_RESPONSES]
+
+
+def _keep_first_turn(example: Demonstration) -> Demonstration:
+    turns = list_turns(example.response)
+    return example if len(turns) == 1 else Demonstration(example.prompt, build_response(turns[:1]), example.tools)
 
 
 def _extract_preferred(record: Any) -> Iterator[Demonstration]:
@@ -41,9 +52,9 @@ def _extract_preferred(record: Any) -> Iterator[Demonstration]:
         case Preference():
             yield Demonstration(record.prompt, record.chosen, record.tools, record.finished[0])
         case Ranking() if len(record.responses) > 1:
-            yield Demonstration(record.prompt, record.responses[0])
+            yield Demonstration(record.prompt, record.responses[0], record.tools)
         case Labelled(label=True):
-            yield Demonstration(record.prompt, record.response, finished=record.finished)
+            yield Demonstration(record.prompt, record.response, record.tools, record.finished)
         case Prompt() if record.answer is not None:
             yield Demonstration(record.prompt, record.answer, record.tools)
         case _:
@@ -52,11 +63,11 @@ def _extract_preferred(record: Any) -> Iterator[Demonstration]:
 
 def has_reasoning(stage: RunContext) -> bool:
     """Return whether any preferred response of a run's own data contains reasoning."""
-    for example in select_preferred(stage.records):
-        message = to_message(example.response)
-        parts = stage.renderer.reasoning_format.split(message["content"], is_opened=True)
-        if message.get("reasoning_content") or (parts and parts.reasoning.strip()):
-            return True
+    for example in _sample_preferred(stage.records):
+        for turn in (turn for turn in list_turns(example.response) if turn["role"] == "assistant"):
+            parts = stage.renderer.reasoning_format.split(turn["content"], is_opened=True)
+            if turn.get("reasoning_content") or (parts and parts.reasoning.strip()):
+                return True
     return False
 
 
@@ -66,7 +77,7 @@ def save_preferred(directory: RunDirectory, records: Sequence[Any]) -> None:
     They are not in `model/`, because that folder may be published.
     """
     rows = [
-        {"prompt": each.prompt, "response": each.response, "finished": each.finished}
+        {"prompt": each.prompt, "response": each.response, "tools": each.tools, "finished": each.finished}
         for each in select_preferred(records)
     ]
     directory.write_json(FILE_NAME, {"responses": rows})
@@ -75,7 +86,8 @@ def save_preferred(directory: RunDirectory, records: Sequence[Any]) -> None:
 def read_preferred(run: Path) -> list[Demonstration]:
     """Return the responses that `save_preferred` stored. Runs of earlier versions have none."""
     try:
-        return [Demonstration(**row) for row in RunDirectory(run).read_json(FILE_NAME)["responses"]]
+        rows = RunDirectory(run).read_json(FILE_NAME)["responses"]
+        return [Demonstration(**row | {"tools": tuple(row.get("tools", ()))}) for row in rows]
     except (RunError, KeyError, TypeError):
         return []
 

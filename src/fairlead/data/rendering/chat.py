@@ -106,6 +106,8 @@ class Chat:
         text = self._render_without_end([*turns, turn], tools)
         if text.startswith(before):
             body = text[len(before) :]
+            if reasoning and not is_opened and not self._jinja.reasoning_key:  # Tags work with every template.
+                return self.reasoning.opening + reasoning + self.reasoning.closing + body.lstrip()
             if not is_opened or self.reasoning.tags[1] in body:
                 return body
         elif any("reasoning_content" in earlier for earlier in turns):

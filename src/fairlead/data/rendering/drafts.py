@@ -7,8 +7,19 @@ from dataclasses import dataclass, replace
 
 from fairlead.data.rendering.chat import Chat
 from fairlead.data.rendering.reasoning import ReasoningFormat
-from fairlead.data.rendering.templates import Segment, Template, is_prefilled
-from fairlead.types import Conversation, Demonstration, Labelled, Message, Preference, Ranking, Record, Text, Tools
+from fairlead.data.rendering.templates import Segment, Template, is_prefilled, render_turns
+from fairlead.types import (
+    Conversation,
+    Demonstration,
+    Labelled,
+    Message,
+    Preference,
+    Record,
+    Text,
+    Tools,
+    list_responses,
+    list_turns,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +31,8 @@ class Draft:
     finished: Sequence[bool] = (True,)
     learns_prompt: bool = False
     """Whether the loss mask of the prompt's segments applies."""
+    owner: int | None = None
+    """If a compared or labelled response has several turns, each response has its own rows. This is its index."""
 
     def pieces(self, end: str) -> Iterator[tuple[str, str]]:
         """Yield each text that is tokenised separately, with the text before it. ``end`` is the end token."""
@@ -35,22 +48,53 @@ def write_drafts(record: Record, template: Template, loss_on: str, default_tools
     """Return the training rows of a record. There are none if its response is excluded from training."""
     if isinstance(record, Text):
         return [Draft([], [record.text])]
-    responses = _get_responses(record)
-    if any(not response.get("counts", True) for response in responses):
+    responses = list(map(list_turns, list_responses(record)))
+    last_turns = [response[-1] for response in responses]
+    if any(not turn.get("counts", True) for turn in last_turns):
         return []
     if isinstance(record, Labelled | Preference) and not record.prompt:
-        return [Draft([], [response["content"] for response in responses], (True,) * len(responses))]
+        return [Draft([], list(map(render_turns, list_responses(record))), (True,) * len(responses))]
+
     turns = to_turns(record.prompt)
-    tools = getattr(record, "tools", ()) or default_tools
-    last = _write_row(template, turns, responses, tools, _get_finished_flags(record, len(responses)))
+    tools = record.tools or default_tools
+    finished = _get_finished_flags(record, len(responses))
+    if isinstance(record, Demonstration):
+        return _write_demonstration(template, turns, responses[0], tools, finished[0], loss_on)
+    if all(len(response) == 1 for response in responses):
+        return [_write_row(template, turns, last_turns, tools, finished)]
+
+    # Each response gets the rows that it would have as a demonstration.
+    return [
+        replace(draft, owner=index)
+        for index, response in enumerate(responses)
+        for draft in _write_demonstration(template, turns, response, tools, finished[index], "response")
+    ]
+
+
+def _write_demonstration(
+    template: Template, prompt: Sequence[Message], response: Sequence[Message], tools: Tools, ends: bool, loss_on: str
+) -> list[Draft]:
     if loss_on == "auto":
-        loss_on = "assistant" if any(turn.get("tool_calls") for turn in (*turns, *responses)) else "response"
-    if not isinstance(record, Demonstration) or loss_on == "response":
-        return [last]
+        loss_on = "assistant" if any(turn.get("tool_calls") for turn in (*prompt, *response)) else "response"
+    if loss_on == "response" and len(response) == 1:
+        return [_write_row(template, prompt, response, tools, [ends])]
+
+    if loss_on == "response":
+        prompt = [{**turn, "counts": False} if turn["role"] == "assistant" else turn for turn in prompt]
+    turns, last_turn = split_last_turn(prompt, response)
+    last = _write_row(template, turns, [last_turn], tools, [ends])
     if loss_on == "all" or not isinstance(template, Chat):
         return [replace(last, learns_prompt=True)]
-    is_continued = is_prefilled(turns) and _is_text(responses[0])
+    is_continued = is_prefilled(turns) and _is_text(last_turn)
     return _add_rewritten_turns(last, template, turns[:-1] if is_continued else turns, tools)
+
+
+def split_last_turn(prompt: Sequence[Message], response: Sequence[Message]) -> tuple[Sequence[Message], Message]:
+    """Return the conversation before the last turn of a response, and that turn."""
+    *earlier, last = response
+    if earlier and earlier[-1]["role"] == "assistant":  # Without the mark, the last turn would continue this one.
+        earlier[-1] = {"counts": True, **earlier[-1]}
+    return (*prompt, *earlier), last
 
 
 def _add_rewritten_turns(row: Draft, template: Template, turns: Sequence[Message], tools: Tools) -> list[Draft]:
@@ -95,7 +139,12 @@ def exclude_empty_reasoning(draft: Draft, record: Record, template: Template) ->
     reasoning = template.reasoning
     if isinstance(record, Text) or not draft.prompt:
         return draft
-    if any(reasoning.find_empty_block(each["content"], reasoning.opening) for each in _get_responses(record)):
+    responses = list_responses(record)
+    turns = [turn for response in responses for turn in list_turns(response) if turn["role"] == "assistant"]
+    if any(reasoning.find_empty_block(turn["content"], reasoning.opening) for turn in turns):
+        return draft
+    is_compared_apart = draft.owner is not None and len(responses) > 1
+    if is_compared_apart and any(turn.get("reasoning_content") or reasoning.split(turn["content"]) for turn in turns):
         return draft
     prompt: list[Segment] = []
     for segment in draft.prompt:
@@ -107,8 +156,8 @@ def exclude_empty_reasoning(draft: Draft, record: Record, template: Template) ->
     block = reasoning.find_empty_block(draft.responses[0], prompt[-1].text)
     if not block or not all(text.startswith(block) for text in draft.responses):
         return replace(draft, prompt=prompt)
-    responses = [text.removeprefix(block) for text in draft.responses]
-    return replace(draft, prompt=[*prompt, Segment(block, excluded=True)], responses=responses)
+    texts = [text.removeprefix(block) for text in draft.responses]
+    return replace(draft, prompt=[*prompt, Segment(block, excluded=True)], responses=texts)
 
 
 def ends_in_reasoning(reasoning: ReasoningFormat, prompt: str, truncated: str) -> bool:
@@ -128,24 +177,8 @@ def to_turns(prompt: Conversation) -> Sequence[Message]:
     return [Message(role="user", content=prompt)] if isinstance(prompt, str) else prompt
 
 
-def to_message(response: str | Message) -> Message:
-    return Message(role="assistant", content=response) if isinstance(response, str) else response
-
-
 def _get_finished_flags(record: Record, num_responses: int) -> Sequence[bool]:
     """Return, for each response of a record, whether it ended normally instead of being truncated."""
     if isinstance(record, Preference):
         return record.finished
     return [not isinstance(record, Demonstration | Labelled) or record.finished] * num_responses
-
-
-def _get_responses(record: Record) -> list[Message]:
-    match record:
-        case Preference():
-            return [to_message(record.chosen), to_message(record.rejected)]
-        case Ranking():
-            return [to_message(response) for response in record.responses]
-        case Demonstration() | Labelled():
-            return [to_message(record.response)]
-        case _:
-            raise AssertionError(f"{type(record).__name__} has no response")

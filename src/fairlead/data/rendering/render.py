@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any, Literal, get_args
 
 from fairlead.config.schema import SYSTEM_PROMPT_KEY
+from fairlead.data.rendering.branches import MaskedRow, list_rows
 from fairlead.data.rendering.chat import Chat
 from fairlead.data.rendering.conversations import EncodedRow, cut_conversation, get_opening, locate_turns
 from fairlead.data.rendering.drafts import (
@@ -22,7 +23,7 @@ from fairlead.data.rendering.drafts import (
     ends_in_reasoning,
     exclude_empty_reasoning,
     join_segments,
-    to_message,
+    split_last_turn,
     to_turns,
     write_drafts,
 )
@@ -40,6 +41,8 @@ from fairlead.data.rendering.trees import (
     LengthLimit,
     Rendered,
     Tree,
+    build_tree,
+    count_truncation,
 )
 from fairlead.errors import DataError
 from fairlead.images.markers import MARKER, keep_last
@@ -48,10 +51,11 @@ from fairlead.types import (
     Conversation,
     Message,
     Prompt,
-    Ranking,
     Record,
+    Response,
     Text,
     Tools,
+    list_turns,
 )
 
 LossOn = Literal["auto", "response", "assistant", "all"]
@@ -163,7 +167,7 @@ class Renderer:
         turns, tools = self._get_turns_and_tools(prompt)
         prompt_text = self.prompt_text(prompt)
         try:
-            return self._template.response(prompt_text, turns, to_message(response), tools)
+            return self._template.response(prompt_text, turns, list_turns(response)[0], tools)
         except DataError:
             if not isinstance(response, str) or self._template.reasoning.split(response) is None:
                 raise
@@ -225,6 +229,18 @@ class Renderer:
         texts = [(self.response_text(prompt, response), self.prompt_text(prompt)) for prompt, response in pairs]
         return [self._append_end(ids) for ids in self.piece_ids(texts)]
 
+    def conversation_ids(self, pairs: Sequence[tuple[Conversation | Prompt, Response]]) -> list[tuple[int, ...]]:
+        """Return the ids of each prompt with all turns of its response, as a reward model is trained on them."""
+        split: list[tuple[Conversation | Prompt, str | Message]] = []
+        for prompt, response in pairs:
+            if isinstance(response, tuple):
+                turns, tools = self._get_turns_and_tools(prompt)
+                turns, response = split_last_turn(turns, response)
+                prompt = Prompt(turns, tools=tools)
+            split.append((prompt, response))
+        prompts = self.prompt_ids([prompt for prompt, _ in split])
+        return [(*prompt, *response) for prompt, response in zip(prompts, self.response_ids(split), strict=True)]
+
     def sampled_ids(self, prompt: Prompt, text: str, *, finished: bool) -> tuple[int, ...]:
         """Tokenise a sampled response again. A truncated one gets no end token, and its reasoning is left open."""
         if not finished and ends_in_reasoning(self._template.reasoning, prompt_text := self.prompt_text(prompt), text):
@@ -269,10 +285,15 @@ class Renderer:
         return trees, kept, counts
 
     def close_responses(self, tree: Tree) -> Tree:
-        """Give truncated and unfinished responses the end token too, within `max_length`."""
+        """Prepare a tree for a reward model, which reads its score at the end token of the whole conversation.
+
+        Truncated and unfinished responses get that token too, within `max_length`.
+        """
         prompt = tree.prompt
         responses = tree.responses
-        if all(ids and ids[-1] in self.ends for ids in responses):
+        if any(tree.inserts):
+            responses = [list_rows(*response)[-1].ids for response in zip(responses, tree.inserts, strict=True)]
+        elif all(ids and ids[-1] in self.ends for ids in responses):
             return tree
         room = self.max_length - len(prompt) - 1
         return Tree(prompt, [ids if ids and ids[-1] in self.ends else (*ids[:room], self.eos) for ids in responses])
@@ -317,6 +338,10 @@ class Renderer:
         if isinstance(record, Text):
             return [Tree((), ((*self._bos, *self._append_end(next(pieces), self._text_end)),))]
         rows = [self._encode_row(draft, pieces) for draft in drafts]
+        if drafts and drafts[0].owner is not None:
+            tree = self._join_turns(record, drafts, rows, counts)
+            return [] if tree is None else [tree]
+
         is_shortened = False
         if self.cut_conversations and drafts and drafts[0].learns_prompt:
             whole = rows
@@ -328,9 +353,27 @@ class Renderer:
             counts.cut = num_cut + 1  # A conversation counts once, even if its only remaining turn is truncated too.
         return trees
 
+    def _join_turns(
+        self, record: Record, drafts: Sequence[Draft], rows: Sequence[EncodedRow], counts: LengthCounts
+    ) -> Tree | None:
+        """Return one tree for compared or labelled responses that have several turns, or None if it is dropped."""
+        responses: dict[int | None, list[MaskedRow]] = {}
+        for draft, row in zip(drafts, rows, strict=True):
+            mask = [*(row.mask or [False] * len(row.prompt)), *[True] * len(row.responses[0])]
+            responses.setdefault(draft.owner, []).append(MaskedRow((*row.prompt, *row.responses[0]), mask))
+
+        first_rows = [min(own, key=lambda row: row.context_length) for own in responses.values()]
+        if not all(self.check_prompt_length(row.ids[: row.context_length], counts) for row in first_rows):
+            return None
+        whole = build_tree(list(responses.values()))
+        tree = whole.truncate(self.max_length)
+        before, after = (list(zip(each.responses, each.inserts, strict=True)) for each in (whole, tree))
+        return tree if count_truncation(record, before, after, counts) else None
+
     def _encode_row(self, draft: Draft, pieces: Iterator[list[int]]) -> EncodedRow:
         prompt_pieces = [next(pieces) for _ in draft.prompt]
-        prompt, mask = self._encode_prompt(draft.prompt, iter(prompt_pieces))
+        loss_on_all = self.loss_on == "all" and draft.owner is None
+        prompt, mask = self._encode_prompt(draft.prompt, iter(prompt_pieces), loss_on_all=loss_on_all)
         if not draft.prompt:
             prompt = self._bos or (self._text_end,)
         responses = [self._append_end(next(pieces)) if ends else tuple(next(pieces)) for ends in draft.finished]
@@ -339,7 +382,7 @@ class Renderer:
         return EncodedRow(prompt, mask, responses, locate_turns(draft.prompt, prompt_pieces, len(prompt), self.eos))
 
     def _encode_prompt(
-        self, segments: Sequence[Segment], pieces: Iterator[list[int]]
+        self, segments: Sequence[Segment], pieces: Iterator[list[int]], *, loss_on_all: bool = False
     ) -> tuple[tuple[int, ...], list[bool]]:
         """Return the ids of a prompt and the loss mask that applies if the record is a demonstration.
 
@@ -347,7 +390,6 @@ class Renderer:
         """
         ids: list[int] = []
         mask: list[bool] = []
-        loss_on_all = self.loss_on == "all"
         for segment in segments:
             ids += next(pieces)
             if segment.ends:
@@ -369,11 +411,8 @@ class Renderer:
         if not self.check_prompt_length(prompt, counts):
             return None
         truncated = tuple(self._truncate_end(ids, self.max_length - len(prompt)) for ids in responses)
-        num_distinct = len(set(responses)) if isinstance(record, Ranking) else len(truncated)
-        if len(set(truncated)) < num_distinct:
-            counts.dropped[IDENTICAL_PAIR if len(truncated) == 2 else IDENTICAL_RESPONSES] += 1
+        if not count_truncation(record, responses, truncated, counts):
             return None
-        counts.cut += any(len(short) < len(ids) for short, ids in zip(truncated, responses, strict=True))
         return Tree(prompt, truncated, row.mask if any(row.mask) else ())
 
     def _truncate_end(self, ids: tuple[int, ...], length: int) -> tuple[int, ...]:
@@ -406,7 +445,7 @@ class Renderer:
             size -= 1
         return (*ids[:size], end)
 
-    def check_prompt_length(self, prompt: tuple[int, ...], counts: LengthCounts) -> bool:
+    def check_prompt_length(self, prompt: Sequence[int], counts: LengthCounts) -> bool:
         """Return whether a prompt can be used. If not, add the reason to ``counts``."""
         if not prompt:
             counts.dropped[EMPTY_PROMPT] += 1

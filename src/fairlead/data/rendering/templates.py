@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from fairlead.data.rendering.jinja import build_jinja_template
 from fairlead.data.rendering.reasoning import ReasoningFormat
 from fairlead.errors import DataError
-from fairlead.types import Conversation, Message, Tools
+from fairlead.types import Conversation, Message, Response, Tools, list_turns
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +155,11 @@ def render_turn(turn: Message) -> str:
         parts.append(turn["content"])
     parts += [f"<tool_call>\n{_format_tool_call(call)}\n</tool_call>" for call in turn.get("tool_calls", ())]
     return "\n".join(parts)
+
+
+def render_turns(response: Response) -> str:
+    """Return all turns of a response as one text without roles, for code that has no chat template."""
+    return response if isinstance(response, str) else "\n".join(map(render_turn, list_turns(response)))
 
 
 def _format_tool_call(call: Mapping[str, Any]) -> str:

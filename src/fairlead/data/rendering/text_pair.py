@@ -8,10 +8,10 @@ from typing import Any
 from fairlead.data.rendering.conversations import EncodedRow
 from fairlead.data.rendering.pieces import encode_texts
 from fairlead.data.rendering.render import Renderer
-from fairlead.data.rendering.templates import NamedTemplate, Segment, render_turn
-from fairlead.data.rendering.trees import LengthCounts, Tree
+from fairlead.data.rendering.templates import NamedTemplate, Segment, render_turns
+from fairlead.data.rendering.trees import LengthCounts, Rendered, Tree
 from fairlead.errors import DataError
-from fairlead.types import PAIR_TEMPLATE, Message, Record, Tools
+from fairlead.types import PAIR_TEMPLATE, Conversation, Message, Prompt, Record, Response, Tools, map_responses
 
 
 def create_renderer(tokenizer: Any, *, template: str = "auto", **options: Any) -> Renderer:
@@ -23,7 +23,7 @@ def create_renderer(tokenizer: Any, *, template: str = "auto", **options: Any) -
 
 class _JoinedTurns(NamedTemplate):
     def prompt(self, turns: Sequence[Message], tools: Tools) -> list[Segment]:
-        return [Segment("\n".join(map(render_turn, turns)))]
+        return [Segment(render_turns(tuple(turns)))]
 
 
 class PairRenderer(Renderer):
@@ -45,6 +45,12 @@ class PairRenderer(Renderer):
         self._bos = self._opening
         self.max_prompt_length = min(self.max_prompt_length, self.max_length - len(self._closing) - 1)
         self.piece_ids = self._tokenize_separately
+
+    def limited(self, records: Sequence[Record]) -> Rendered:
+        return super().limited([map_responses(render_turns, record) for record in records])
+
+    def conversation_ids(self, pairs: Sequence[tuple[Conversation | Prompt, Response]]) -> list[tuple[int, ...]]:
+        return super().conversation_ids([(prompt, render_turns(response)) for prompt, response in pairs])
 
     def truncate_start(self, ids: tuple[int, ...]) -> tuple[int, ...]:
         """Shorten a prompt and its response for scoring, in the same way as for training."""
@@ -87,7 +93,7 @@ class PairRenderer(Renderer):
         return self.tokenizer.pad_token
 
     def _encode_prompt(
-        self, segments: Sequence[Segment], pieces: Iterator[list[int]]
+        self, segments: Sequence[Segment], pieces: Iterator[list[int]], *, loss_on_all: bool = False
     ) -> tuple[tuple[int, ...], list[bool]]:
         return ((*self._opening, *next(pieces), *self._separator) if segments else ()), []
 

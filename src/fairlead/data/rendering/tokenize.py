@@ -36,6 +36,7 @@ MIN_CACHED_CHARACTERS = 1 << 20
 _CODE = (
     "render.py",
     "templates.py",
+    "branches.py",
     "chat.py",
     "chat_template.py",
     "conversations.py",

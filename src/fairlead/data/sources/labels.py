@@ -214,17 +214,28 @@ def iter_pairs(labels: Iterable[Label], comparisons: Comparisons) -> Iterator[di
         best = answers[int(action.choice)]
         for other in answers:
             if other is not best:
-                row = {"prompt": prompt, "chosen": best["text"], "rejected": other["text"]}
+                row = build_pair_row(prompt, best, other)
                 models = {"chosen_model": best.get("model"), "rejected_model": other.get("model")}
                 if not all(finished := [response.get("finished", True) for response in (best, other)]):
                     row["finished"] = finished
                 yield row | models | _get_metadata(action)
 
 
+def build_pair_row(prompt: Any, chosen: Mapping[str, Any], rejected: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the row for two compared answers. An answer that is more than its `text` also has its `response`."""
+    better, worse = (answer.get("response", answer["text"]) for answer in (chosen, rejected))
+    return {"prompt": prompt, "chosen": better, "rejected": worse, **_get_tools(chosen)}
+
+
+def _get_tools(answer: Mapping[str, Any]) -> dict[str, Any]:
+    return {"tools": answer["tools"]} if "tools" in answer else {}
+
+
 def iter_written_responses(labels: Iterable[Label], comparisons: Comparisons) -> Iterator[dict[str, Any]]:
     """Yield the responses that annotators wrote themselves."""
     for action in (action for label in labels for action in label.written):
-        yield {"prompt": comparisons[action.item][0], "response": action.edited, **_get_metadata(action)}
+        prompt, answers = comparisons[action.item]
+        yield {"prompt": prompt, "response": action.edited, **_get_tools(answers[0]), **_get_metadata(action)}
 
 
 def _get_metadata(action: Action) -> dict[str, Any]:

@@ -237,7 +237,7 @@ def _render(records: Sequence[Any], renderer: Renderer) -> tuple[list[Tree], lis
         unlimited = copy(renderer)
         unlimited.max_length = unlimited.max_prompt_length = UNLIMITED
         untruncated, indices, _ = unlimited.trees(records)
-    sizes = {i: (len(t.prompt), tuple(map(len, t.responses))) for i, t in zip(indices, untruncated, strict=True)}
+    sizes = {i: (len(t.prompt), t.response_lengths) for i, t in zip(indices, untruncated, strict=True)}
     return trees, kept, counts, sizes
 
 
@@ -293,7 +293,7 @@ def _count_shared_prompts(records: Sequence[Any], saved: float | None) -> Shared
 
 def _compute_token_savings(trees: Sequence[Tree]) -> float:
     """Return the fraction of tokens saved compared with repeating the prompt for every response."""
-    separate = sum(len(t.prompt) * max(1, len(t.responses)) + sum(map(len, t.responses)) for t in trees)
+    separate = sum(tree.num_tokens + len(tree.prompt) * max(0, tree.num_responses - 1) for tree in trees)
     return 1 - sum(tree.num_tokens for tree in trees) / separate
 
 

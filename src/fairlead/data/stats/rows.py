@@ -13,6 +13,7 @@ from itertools import groupby
 from typing import Any
 
 from fairlead.data.filters import get_record_texts, get_responses
+from fairlead.data.rendering.branches import list_rows
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.data.stats.measure import Measures, response_names
 from fairlead.types import PAIR_TEMPLATE, Labelled, Ranking, Record, Text
@@ -123,10 +124,13 @@ def _draw_tokens(record: Record, tree: Tree, renderer: Renderer) -> Iterator[Dis
     if tree.prompt or not isinstance(record, Text | Labelled):
         mask = tree.prompt_mask or (False,) * len(tree.prompt)
         yield _build_run("prompt", tree.prompt, mask, (), renderer)
-    for name, ids in zip(_name_responses(record), tree.responses, strict=False):
-        # Nothing precedes the first token of a row, so it is never trained on.
-        mask = (bool(tree.prompt), *[True] * (len(ids) - 1))[: len(ids)]
-        yield _build_run(name, ids, mask, tree.prompt[-8:], renderer)
+    for name, trained, inserts in zip(_name_responses(record), tree.responses, tree.inserts, strict=False):
+        rows = list_rows(trained, inserts)
+        for number, (ids, mask) in enumerate(rows, start=1):
+            # Nothing precedes the first token of a row, so it is never trained on.
+            mask = [is_trained and (position > 0 or bool(tree.prompt)) for position, is_trained in enumerate(mask)]
+            label = name if len(rows) == 1 else f"{name}, row {number} of {len(rows)}"
+            yield _build_run(label, ids, mask, tree.prompt[-8:], renderer)
 
 
 def _build_run(

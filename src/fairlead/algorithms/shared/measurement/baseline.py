@@ -31,7 +31,7 @@ from fairlead.types import Labelled, Preference, Prompt, Rollout, Sampling
 
 def as_prompt(record: Any) -> Prompt:
     """Return the prompt of any record except plain text."""
-    return record if isinstance(record, Prompt) else Prompt(record.prompt, tools=getattr(record, "tools", ()))
+    return record if isinstance(record, Prompt) else Prompt(record.prompt, tools=record.tools)
 
 
 def is_cut_while_reasoning(responses: Sequence[ParsedResponse], limit: int) -> bool:

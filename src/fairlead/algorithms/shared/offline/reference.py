@@ -347,4 +347,6 @@ def _hash_trees(trees: Sequence[Tree]) -> str:
     digest = hashlib.sha256()
     for tree in trees:
         digest.update(repr((tree.prompt, tree.responses, tree.prompt_mask)).encode())
+        if any(tree.inserts):
+            digest.update(repr(tree.inserts).encode())
     return digest.hexdigest()

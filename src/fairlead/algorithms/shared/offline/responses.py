@@ -35,11 +35,11 @@ def response_lengths(batch: TokenBatch) -> Tensor:
 
 
 def _compute_response_positions(batch: TokenBatch) -> Tensor:
-    """Return the position of each unmasked token within its response, starting at 0."""
+    """Return the position of each unmasked token among those of its response, starting at 0."""
     sequence_ids = batch.sequence_ids[batch.loss_mask]
-    positions = batch.position_ids[batch.loss_mask]
-    first = positions.new_full((batch.num_sequences,), torch.iinfo(positions.dtype).max)
-    return positions - first.scatter_reduce(0, sequence_ids, positions, "amin")[sequence_ids]
+    lengths = response_lengths(batch)
+    starts = lengths.cumsum(0) - lengths
+    return torch.arange(len(sequence_ids), device=sequence_ids.device) - starts[sequence_ids]
 
 
 def log_ratios(outputs: Outputs, batch: TokenBatch, form: LengthSettings = SUM_OVER_TOKENS) -> Tensor:

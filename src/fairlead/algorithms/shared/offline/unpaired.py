@@ -78,7 +78,11 @@ def _mismatch_responses(trees: Sequence[Tree], seed: int, max_length: int) -> Se
         later = (int(order[(position + step) % len(order)]) for step in range(1, len(order)))
         following = int(order[(position + 1) % len(order)])
         partner = next((other for other in later if trees[other].prompt != prompt), following)
-        return Tree(prompt, (trees[partner].responses[0][: max_length - len(prompt)],))
+        other = trees[partner]
+        tree = Tree(prompt, other.responses, inserts=other.inserts).truncate(max_length)
+
+        # If only inserted tokens fit after this prompt, they are left out, so that there is something to measure.
+        return tree if tree.responses[0] else Tree(prompt, other.responses).truncate(max_length)
 
     return derive(trees, len(trees), mismatch)
 
