@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fairlead.data.rendering.templates import render_turns
 from fairlead.results.diagnostics.statistics import correctness
 from fairlead.types import Preference
 
@@ -18,7 +19,7 @@ TOKEN = r"(?u)\w+|[^\w\s]"
 
 def length_margins(pairs: Sequence[Preference]) -> list[float]:
     """Return the length of the chosen response minus that of the rejected one, in characters."""
-    return [float(len(pair.chosen) - len(pair.rejected)) for pair in pairs]
+    return [float(len(render_turns(pair.chosen)) - len(render_turns(pair.rejected))) for pair in pairs]
 
 
 def length_only(train: Sequence[Preference], heldout: Sequence[Preference]) -> tuple[str, list[float]]:
@@ -58,11 +59,11 @@ def _fit_and_score(train: Sequence[Preference], heldout: Sequence[Preference], f
 
     ngrams, strength = FEATURES[features]
     vectorizer = TfidfVectorizer(ngram_range=ngrams, token_pattern=TOKEN)
-    vectorizer.fit([text for pair in train for text in (pair.chosen, pair.rejected)])
+    vectorizer.fit([render_turns(each) for pair in train for each in (pair.chosen, pair.rejected)])
 
     def compute_differences(pairs: Sequence[Preference]) -> Any:
-        chosen = [pair.chosen for pair in pairs]
-        rejected = [pair.rejected for pair in pairs]
+        chosen = [render_turns(pair.chosen) for pair in pairs]
+        rejected = [render_turns(pair.rejected) for pair in pairs]
         return vectorizer.transform(chosen) - vectorizer.transform(rejected)
 
     # scikit-learn needs two classes, so each pair is added in both orders at half the weight. This does not change the

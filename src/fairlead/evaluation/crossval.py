@@ -251,4 +251,5 @@ def _hash_pairs(pairs: Sequence[Preference]) -> str:
 def _to_row(pair: Preference) -> dict[str, Any]:
     """Convert a pair to a row that is read back as the same pair."""
     prompt = pair.prompt if isinstance(pair.prompt, str) else list(pair.prompt)
-    return {"prompt": prompt, "chosen": pair.chosen, "rejected": pair.rejected, "margin": pair.margin}
+    tools = {"tools": list(pair.tools)} if pair.tools else {}
+    return {"prompt": prompt, "chosen": pair.chosen, "rejected": pair.rejected, "margin": pair.margin, **tools}

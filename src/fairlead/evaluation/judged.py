@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from fairlead.data.rendering.templates import render_turns
 from fairlead.evaluation.responses import SampledRun, as_text
 from fairlead.results.diagnostics.statistics import (
     Estimate,
@@ -56,7 +57,8 @@ def measure_judge_accuracy(
     judge: Judge, pairs: Sequence[Preference], *, seed: int, progress: ShowProgress
 ) -> dict[str, Estimate]:
     """Return the judge's ``accuracy`` on labelled pairs, with a tie counting as half, and its ``judge_consistency``."""
-    verdicts = judge([Contest(as_text(p.prompt), p.chosen, p.rejected) for p in pairs], progress=progress)
+    contests = [Contest(as_text(p.prompt), render_turns(p.chosen), render_turns(p.rejected)) for p in pairs]
+    verdicts = judge(contests, progress=progress)
     outcomes = [(verdict.win, as_text(pair.prompt)) for verdict, pair in zip(verdicts, pairs, strict=True)]
     wins, prompts = zip(*[(win, prompt) for win, prompt in outcomes if win is not None], strict=True)
     return {"accuracy": estimate_proportion(wins, prompts), **_estimate_consistency([[each] for each in verdicts])}

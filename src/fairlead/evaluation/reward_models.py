@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from fairlead.data.rendering.templates import render_turns
 from fairlead.errors import ConfigError, Interrupted, describe_error
 from fairlead.evaluation.responses import EvaluatedRun, EvaluationPlan, ScoreSource
 from fairlead.evaluation.reward_quality import ScoredPairs, measure, score_pairs
@@ -19,7 +20,7 @@ from fairlead.results.diagnostics.probes import RewardProbe, pair_responses
 from fairlead.results.report.reward import PROBE_PREFIX
 from fairlead.rollout.rewards import LabelReward, ModelReward, ModelSource, open_model, sources
 from fairlead.rollout.rewards.reward_model import is_trained_reward, load_classifier
-from fairlead.types import Demonstration, Preference, Prompt, Reward, Rollout, track_progress
+from fairlead.types import Demonstration, Preference, Prompt, Response, Reward, Rollout, track_progress
 from fairlead.utils import messages
 
 QUALITY_FILE = "evaluation/reward_quality.json"
@@ -136,11 +137,11 @@ def _list_responses(plan: EvaluationPlan) -> list[Rollout]:
         if isinstance(record, Preference):
             texts = (record.rejected, record.chosen) if position % 2 else (record.chosen, record.rejected)
             rollouts += [_as_rollout(record, text) for text in texts]
-        elif isinstance(record, Demonstration) and isinstance(record.response, str):
+        elif isinstance(record, Demonstration):
             rollouts.append(_as_rollout(record, record.response))
     return rollouts
 
 
-def _as_rollout(record: Preference | Demonstration, text: str) -> Rollout:
+def _as_rollout(record: Preference | Demonstration, response: Response) -> Rollout:
     """Wrap a response for a reward model, which tokenises the text itself."""
-    return Rollout(Prompt(record.prompt, tools=record.tools), (), (), (), finished=True, text=text)
+    return Rollout(Prompt(record.prompt, tools=record.tools), (), (), (), finished=True, text=render_turns(response))

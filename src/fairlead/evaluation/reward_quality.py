@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.data.heldout import prompt_key
+from fairlead.data.rendering.templates import render_turns
 from fairlead.evaluation.baselines import length_margins
 from fairlead.models.heads import RewardHeads
 from fairlead.results.diagnostics.statistics import (
@@ -30,7 +31,7 @@ from fairlead.results.diagnostics.statistics import (
     sum_by_prompt,
 )
 from fairlead.rollout.rewards import ModelReward
-from fairlead.types import Conversation, Preference
+from fairlead.types import Preference, Prompt
 
 Floats = NDArray[np.float64]
 
@@ -65,8 +66,7 @@ class ScoredPairs:
 
 def score_pairs(reward: ModelReward, pairs: Sequence[Preference], sources: Sequence[str] = ()) -> ScoredPairs:
     """Score both responses of each pair."""
-    texts: list[tuple[Conversation, str]] = [(p.prompt, text) for p in pairs for text in (p.chosen, p.rejected)]
-    rows = reward.ids(texts)
+    rows = reward.ids([(Prompt(p.prompt, tools=p.tools), each) for p in pairs for each in (p.chosen, p.rejected)])
     cut = sum(max(map(len, both)) > reward.max_length for both in zip(rows[::2], rows[1::2], strict=True))
     if reward.heads is None:
         scores = np.array(reward.score_ids(rows))
@@ -297,7 +297,8 @@ def _measure_length_bias(judged: ScoredPairs, seed: int) -> dict[str, Estimate]:
     """
     scores: dict[str, dict[str, float]] = {}
     for pair, *both in zip(judged.pairs, judged.chosen, judged.rejected, strict=True):
-        scores.setdefault(prompt_key(pair), {}).update(zip((pair.chosen, pair.rejected), map(float, both), strict=True))
+        texts = map(render_turns, (pair.chosen, pair.rejected))
+        scores.setdefault(prompt_key(pair), {}).update(zip(texts, map(float, both), strict=True))
     groups = [([float(len(text)) for text in group], list(group.values())) for group in scores.values()]
     metrics: dict[str, Estimate] = {}
     if (overall := clustered_spearman(groups, seed=seed)) is not None:

@@ -10,6 +10,7 @@ from typing import Any
 
 from fairlead.data.comparisons import read_items
 from fairlead.data.sources import write_jsonl
+from fairlead.data.sources.labels import build_pair_row
 from fairlead.errors import DataError
 from fairlead.evaluation.responses import as_text
 from fairlead.inference.samples.settings import require_jsonl
@@ -52,7 +53,7 @@ def label(
             continue
         chosen, rejected = pair if verdict.win else pair[::-1]
         finished = [response.get("finished", True) for response in (chosen, rejected)]
-        row = {"prompt": prompt, "chosen": chosen["text"], "rejected": rejected["text"], "finished": finished}
+        row = build_pair_row(prompt, chosen, rejected) | {"finished": finished}
         rows.append(row | {"labelled_by": "model", "judge": model.name})
     if not rows:
         reasons = "; ".join(f"{reason}: {count}" for reason, count in dropped.items())

@@ -42,9 +42,19 @@ from fairlead.models.roles import Models
 from fairlead.rollout.rewards.heads import Heads
 from fairlead.rollout.rewards.settings import ModelSource, short_name
 from fairlead.rollout.rewards.validate import quote_sample
-from fairlead.types import PAIR_TEMPLATE, Conversation, Message, Prompt, Rollout, Scores, TokenBatch
+from fairlead.types import (
+    PAIR_TEMPLATE,
+    Conversation,
+    Prompt,
+    Response,
+    Rollout,
+    Scores,
+    TokenBatch,
+    build_response,
+    list_turns,
+)
 
-PromptAndResponse = tuple[Conversation | Prompt, str | Message]
+PromptAndResponse = tuple[Conversation | Prompt, Response]
 """A prompt and a response to it."""
 MAX_BATCH_TOKENS = 8192
 """Maximum number of tokens per forward pass."""
@@ -101,21 +111,19 @@ class ModelReward(ABC):
         """Tokenise prompt + response + EOS, without truncation."""
         return self._tokenize([(prompt, self._select_part(response)) for prompt, response in texts])
 
-    def _select_part(self, response: str | Message) -> str | Message:
+    def _select_part(self, response: Response) -> Response:
         """Leave out the reasoning, unless the model has learned to judge it."""
         if self._reads_reasoning:
             return response
-        if not isinstance(response, str):
-            message = response.copy()
-            message.pop("reasoning_content", None)
-            return message
-        parts = self._renderer.reasoning_format.split(response)
-        return response if parts is None else parts.answer.strip()
+        turns = [turn.copy() for turn in list_turns(response)]
+        for turn in (turn for turn in turns if turn["role"] == "assistant"):
+            turn.pop("reasoning_content", None)
+            if parts := self._renderer.reasoning_format.split(turn["content"]):
+                turn["content"] = parts.answer.strip()
+        return build_response(turns)
 
     def _tokenize(self, texts: Sequence[PromptAndResponse]) -> list[tuple[int, ...]]:
-        prompts = self._renderer.prompt_ids([prompt for prompt, _ in texts])
-        responses = self._renderer.response_ids(texts)
-        return [(*prompt, *response) for prompt, response in zip(prompts, responses, strict=True)]
+        return self._renderer.conversation_ids(texts)
 
     def score_ids(self, rows: Sequence[tuple[int, ...]]) -> list[float]:
         """Score rows returned by `ids`. A row longer than ``max_length`` is truncated."""
@@ -266,7 +274,7 @@ class EncoderReward(ModelReward):
             return compute_by_length(compute_scores, self._build_batch(rows).to(self._model.device))[0]
 
 
-def render_conversation(tokenizer: Any, prompt: Conversation | Prompt, response: str | Message) -> str:
+def render_conversation(tokenizer: Any, prompt: Conversation | Prompt, response: Response) -> str:
     """Render a prompt and response with the tokenizer's chat template.
 
     Raises DataError if the template rejects them.
@@ -279,7 +287,7 @@ def render_conversation(tokenizer: Any, prompt: Conversation | Prompt, response:
         raise DataError("this reward model cannot read images", hint="train one with `fairlead train reward`")
     if is_prefilled(turns) and isinstance(response, str):
         response = turns.pop()["content"] + response
-    turns.append({"role": "assistant", "content": response} if isinstance(response, str) else response)
+    turns += list_turns(response)
     try:
         return tokenizer.apply_chat_template(turns, tools=[dict(tool) for tool in tools] or None, tokenize=False)
     except (TemplateError, TypeError, ValueError) as error:

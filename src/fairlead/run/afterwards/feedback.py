@@ -10,6 +10,7 @@ from typing import cast
 from fairlead.algorithms import find
 from fairlead.config import Recipe
 from fairlead.data.filters import get_turn_texts
+from fairlead.data.rendering.templates import render_turn
 from fairlead.images.markers import hide_markers
 from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.classifier import Exchange
@@ -17,7 +18,7 @@ from fairlead.results.diagnostics.standing import Standing, measure_standing
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.inputs.data import PythonInputs, follow_manifest, load_splits
 from fairlead.run.settings.resolve import resolve
-from fairlead.types import Labelled, Preference
+from fairlead.types import Labelled, Preference, list_responses, list_turns
 
 MAX_RECORDS = 1000
 """The classifier's time grows with the cube of this."""
@@ -48,8 +49,7 @@ def _find_record_type(recipe: Recipe) -> type[Preference] | type[Labelled] | Non
 def _list_examples(records: Sequence[Preference | Labelled]) -> Iterator[tuple[Exchange, bool]]:
     for record in records:
         prompt = hide_markers(get_turn_texts(record.prompt)[-1])  # The check stores this part of a prompt.
-        if isinstance(record, Labelled):
-            yield Exchange(prompt, record.response), record.label
-        else:
-            yield Exchange(prompt, record.chosen), True
-            yield Exchange(prompt, record.rejected), False
+        labels = [record.label] if isinstance(record, Labelled) else [True, False]
+        for response, label in zip(list_responses(record), labels, strict=True):
+            # The check samples one turn, so it is compared with the first.
+            yield Exchange(prompt, render_turn(list_turns(response)[0])), label
