@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from fairlead.data.filters import detect_record_type
-from fairlead.data.formats.layouts import SEVERAL_TURNS
 from fairlead.data.records import load_records
+from fairlead.data.rendering.templates import render_turns
 from fairlead.errors import DataError
-from fairlead.types import Demonstration, Message, Preference
+from fairlead.types import Demonstration, Preference
 
 FILES = {path.name: path for path in sorted((Path(__file__).parent / "published").iterdir())}
 NO_PAIRS = {
@@ -44,23 +44,19 @@ UNJUDGED = {"rlhflow-gen-data.json"}
 """These files have sampled responses without scores. The first is treated as the best, which is noted."""
 
 
-def get_text(response: str | Message) -> str:
-    return response if isinstance(response, str) else response["content"]
-
-
 @pytest.mark.parametrize("name", sorted(FILES.keys() - NO_PAIRS - UNJUDGED))
 def test_pairs_have_the_better_response_first(name: str) -> None:
     pairs, _ = load_records(str(FILES[name]), Preference)
-    assert "wren" in pairs[0].chosen.lower() and "No." in pairs[0].rejected
-    assert not any("No." in pair.chosen for pair in pairs)
+    assert "wren" in render_turns(pairs[0].chosen).lower() and "No." in render_turns(pairs[0].rejected)
+    assert not any("No." in render_turns(pair.chosen) for pair in pairs)
 
 
 @pytest.mark.parametrize(
     ("name", "dropped"),
     [
         ("argilla-orca-pairs.jsonl", {"tie": 1}),
-        ("arena-conversations.jsonl", {"tie": 1, SEVERAL_TURNS: 1}),
-        ("arena-table.csv", {"tie": 1, SEVERAL_TURNS: 1, "empty response": 1, "text contains a lone surrogate": 1}),
+        ("arena-conversations.jsonl", {"tie": 1}),
+        ("arena-table.csv", {"tie": 1, "empty response": 1, "text contains a lone surrogate": 1}),
         ("oasst1.jsonl", {"fewer than two responses": 1}),
     ],
 )
@@ -99,7 +95,7 @@ def test_a_dataset_without_comparisons_cannot_be_loaded_as_pairs(name: str) -> N
 @pytest.mark.parametrize("name", sorted(FILES.keys() - NO_RESPONSES.keys() - UNJUDGED))
 def test_the_good_response_is_learned(name: str) -> None:
     records, _ = load_records(str(FILES[name]), Demonstration)
-    assert "wren" in get_text(records[0].response).lower() or "wren" in str(records[0].prompt).lower()
+    assert "wren" in render_turns(records[0].response).lower() or "wren" in str(records[0].prompt).lower()
     assert all(record.prompt for record in records)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -23,11 +23,22 @@ from fairlead.data.record_sources import is_prepared
 from fairlead.data.row_parser import UNKNOWN_LABEL, normalise_row
 from fairlead.data.sources import Dropped, Row, read_source
 from fairlead.errors import DataError
-from fairlead.types import Conversation, Demonstration, Labelled, Message, Preference, Prompt, Ranking, Record
+from fairlead.types import (
+    Conversation,
+    Demonstration,
+    Labelled,
+    Preference,
+    Prompt,
+    Ranking,
+    Record,
+    Response,
+    is_empty_response,
+    list_responses,
+)
 
 KINDS = (Preference, Ranking, Labelled, Demonstration)
 
-Answer = tuple[Prompt, str | Message]
+Answer = tuple[Prompt, Response]
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,9 +118,9 @@ def _extract_answers(row: Row, format: Format, notes: Notes) -> RowResponses | D
             return Dropped("contains only text")
         if _is_blank(record.prompt):
             return Dropped("empty prompt")
-        prompt = Prompt(record.prompt, tools=getattr(record, "tools", ()))
-        pairs += [(prompt, response) for response in _list_responses(row, record)]
-    answers = tuple(None if _is_empty(response) else (prompt, response) for prompt, response in pairs)
+        prompt = Prompt(record.prompt, tools=record.tools)
+        pairs += [(prompt, response) for response in _list_responses(row, format, record)]
+    answers = tuple(None if is_empty_response(response) else (prompt, response) for prompt, response in pairs)
     if isinstance(parsed, Preference):
         return RowResponses(("chosen_score", "rejected_score"), answers) if all(answers) else Dropped("empty response")
     if not any(answers):
@@ -117,22 +128,12 @@ def _extract_answers(row: Row, format: Format, notes: Notes) -> RowResponses | D
     return RowResponses(("scores",) if isinstance(parsed, list | Ranking) else ("score",), answers)
 
 
-def _list_responses(row: Row, record: Record) -> list[str | Message]:
-    match record:
-        case Preference():
-            return [record.chosen, record.rejected]
-        case Ranking():  # The record is sorted and may omit responses, so they are read from the row.
-            return [*read_ranked_responses(replace(row, data={k: v for k, v in row.data.items() if v is not None}))]
-        case Demonstration() | Labelled():
-            return [record.response]
-        case _:
-            return []
+def _list_responses(row: Row, format: Format, record: Record) -> Sequence[Response]:
+    if format.name != "ranking":
+        return list_responses(record)
+    # The record is sorted and may omit responses, so they are read from the row.
+    return read_ranked_responses(replace(row, data={k: v for k, v in row.data.items() if v is not None}))
 
 
 def _is_blank(prompt: Conversation) -> bool:
     return not (prompt if isinstance(prompt, str) else "".join(turn["content"] for turn in prompt)).strip()
-
-
-def _is_empty(response: str | Message) -> bool:
-    text = response if isinstance(response, str) else response["content"]
-    return not text.strip() and (isinstance(response, str) or not response.get("tool_calls"))

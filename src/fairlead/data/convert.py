@@ -7,9 +7,21 @@ from dataclasses import replace
 from typing import Any
 
 from fairlead.data.formats import RecordType
+from fairlead.data.formats.responses import is_same_turn, split_responses
 from fairlead.data.sources import Counts, Dropped
 from fairlead.data.splits import keyed_hash
-from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
+from fairlead.types import (
+    Demonstration,
+    Labelled,
+    Preference,
+    Prompt,
+    Ranking,
+    Record,
+    Text,
+    is_empty_response,
+    list_responses,
+    list_turns,
+)
 
 PLURALS: dict[RecordType, str] = {
     Text: "texts",
@@ -28,11 +40,14 @@ def _pair_best_with_worst(record: Ranking) -> list[Record] | Dropped:
     if scores is not None and scores[0] == scores[-1]:
         return Dropped("tie")
     margin = None if scores is None else scores[0] - scores[-1]
-    return [Preference(record.prompt, record.responses[0], record.responses[-1], margin)]
+    split = split_responses(record.prompt, [list_turns(record.responses[0]), list_turns(record.responses[-1])])
+    if isinstance(split, Dropped):
+        return split
+    return [Preference(split.prompt, split.responses[0], split.responses[1], margin, record.tools)]
 
 
 def _keep_if_good(record: Labelled) -> list[Record] | Dropped:
-    return [Demonstration(record.prompt, record.response)] if record.label else Dropped("labelled as bad")
+    return [Demonstration(record.prompt, record.response, record.tools)] if record.label else Dropped("labelled as bad")
 
 
 def _extract_text(record: Demonstration | Labelled) -> list[Record] | Dropped:
@@ -43,9 +58,9 @@ def _extract_text(record: Demonstration | Labelled) -> list[Record] | Dropped:
 
 CONVERSIONS: dict[tuple[RecordType, RecordType], tuple[str, Callable[[Any], list[Record] | Dropped]]] = {
     (Ranking, Preference): ("the best response against the worst", _pair_best_with_worst),
-    (Ranking, Demonstration): ("the best response", lambda r: [Demonstration(r.prompt, r.responses[0])]),
-    (Ranking, Prompt): ("the prompt", lambda r: [Prompt(r.prompt, answer=r.responses[0])]),
-    (Preference, Ranking): ("two responses", lambda r: [Ranking(r.prompt, (r.chosen, r.rejected))]),
+    (Ranking, Demonstration): ("the best response", lambda r: [Demonstration(r.prompt, r.responses[0], r.tools)]),
+    (Ranking, Prompt): ("the prompt", lambda r: [Prompt(r.prompt, tools=r.tools, answer=r.responses[0])]),
+    (Preference, Ranking): ("two responses", lambda r: [Ranking(r.prompt, (r.chosen, r.rejected), tools=r.tools)]),
     (Preference, Demonstration): (
         "the chosen response",
         lambda r: [Demonstration(r.prompt, r.chosen, r.tools, r.finished[0])],
@@ -53,13 +68,16 @@ CONVERSIONS: dict[tuple[RecordType, RecordType], tuple[str, Callable[[Any], list
     (Preference, Labelled): (
         "the chosen response as good, the rejected as bad",
         lambda r: [
-            Labelled(r.prompt, r.chosen, True, r.finished[0]),
-            Labelled(r.prompt, r.rejected, False, r.finished[1]),
+            Labelled(r.prompt, r.chosen, True, r.finished[0], r.tools),
+            Labelled(r.prompt, r.rejected, False, r.finished[1], r.tools),
         ],
     ),
     (Preference, Prompt): ("the prompt", lambda r: [Prompt(r.prompt, tools=r.tools, answer=r.chosen)]),
     (Labelled, Demonstration): ("the responses labelled as good", _keep_if_good),
-    (Labelled, Prompt): ("the prompt", lambda r: [Prompt(r.prompt, answer=r.response if r.label else None)]),
+    (Labelled, Prompt): (
+        "the prompt",
+        lambda r: [Prompt(r.prompt, tools=r.tools, answer=r.response if r.label else None)],
+    ),
     (Labelled, Text): ("the text without its label", _extract_text),
     (Demonstration, Prompt): ("the prompt", lambda r: [Prompt(r.prompt, tools=r.tools, answer=r.response)]),
     (Text, Prompt): ("each text as a prompt", lambda r: [Prompt(r.text)]),
@@ -113,29 +131,24 @@ def find_drop_reason(record: Record) -> str | None:
     questions = [] if isinstance(prompt, str) else [turn["content"] for turn in prompt if turn["role"] == "user"]
     if len(questions) == 1 and not questions[0].strip():
         return "empty prompt"
-    match record:
-        case Text(text):
-            return None if text.strip() else "empty text"
-        case Demonstration(_, response):
-            text = response if isinstance(response, str) else response["content"]
-            calls = not isinstance(response, str) and response.get("tool_calls")
-            return None if calls or text.strip() else "empty response"
-        case Labelled():
-            return None if record.response.strip() else "empty response"
-        case Prompt(prompt):
-            text = prompt if isinstance(prompt, str) else "".join(turn["content"] for turn in prompt)
-            return None if text.strip() else "empty prompt"
-        case Ranking():
-            return None if all(response.strip() for response in record.responses) else "empty response"
-        case Preference():
-            return _find_pair_problem(record)
+    if isinstance(record, Text):
+        return None if record.text.strip() else "empty text"
+    if isinstance(record, Prompt):
+        text = prompt if isinstance(prompt, str) else "".join(turn["content"] for turn in prompt)
+        return None if text.strip() else "empty prompt"
+    if any(map(is_empty_response, list_responses(record))):
+        return "empty response"
+    return _find_pair_problem(record) if isinstance(record, Preference) else None
 
 
 def _find_pair_problem(pair: Preference) -> str | None:
-    if not pair.chosen.strip() or not pair.rejected.strip():
-        return "empty response"
-    if pair.chosen.strip() == pair.rejected.strip():
-        return "chosen equal to rejected"
+    chosen, rejected = pair.chosen, pair.rejected
+    if isinstance(chosen, str) and isinstance(rejected, str):
+        if chosen.strip() == rejected.strip():
+            return "chosen equal to rejected"
+    elif all(map(is_same_turn, list_turns(chosen), list_turns(rejected))):
+        is_equal = len(list_turns(chosen)) == len(list_turns(rejected))
+        return "chosen equal to rejected" if is_equal else "one side only continues the other"
     if pair.margin is not None and pair.margin <= 0:
         return "tie" if pair.margin == 0 else "chosen scored below rejected"
     return None

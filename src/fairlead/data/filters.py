@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fairlead.config import FilterSection
 from fairlead.data.formats import Notes, RecordType, recognise
+from fairlead.data.formats.open_webui import expand_chats
 from fairlead.data.heldout import prompt_key
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.lazy import select
@@ -37,7 +38,10 @@ from fairlead.types import (
     Prompt,
     Ranking,
     Record,
+    Response,
     Text,
+    list_responses,
+    list_turns,
 )
 
 if TYPE_CHECKING:
@@ -99,20 +103,12 @@ def get_record_texts(record: Record) -> tuple[str, ...]:
 
 
 def get_responses(record: Record) -> tuple[str, ...]:
-    """Return the responses of a record. Plain text counts as one response."""
-    match record:
-        case Text():
-            return (record.text,)
-        case Demonstration():
-            return (record.response if isinstance(record.response, str) else _get_message_text(record.response),)
-        case Preference():
-            return (record.chosen, record.rejected)
-        case Ranking():
-            return record.responses
-        case Labelled():
-            return (record.response,)
-        case Prompt():
-            return ()
+    """Return the responses of a record as text. Plain text counts as one response."""
+    return (record.text,) if isinstance(record, Text) else tuple(map(_get_response_text, list_responses(record)))
+
+
+def _get_response_text(response: Response) -> str:
+    return response if isinstance(response, str) else "\n\n".join(map(_get_message_text, list_turns(response)))
 
 
 def get_turn_texts(prompt: Conversation, roles: Iterable[str] | None = None) -> list[str]:
@@ -331,7 +327,7 @@ def detect_record_type(
         present = {name: column for name, column in (columns or {}).items() if column in row.data}
         return normalise_row(row, present, audit, Notes(), reads_thumbs=True).row
 
-    normalised = map(normalise, read_source(source, heldout=heldout))
+    normalised = map(normalise, expand_chats(read_source(source, heldout=heldout), Notes(), is_judged=True))
     rows = list(islice((row for row in normalised if not isinstance(row, Dropped)), NUM_DETECTION_ROWS))
     if not rows:  # Every row is skipped. Loading the source as any type reports why.
         return Text

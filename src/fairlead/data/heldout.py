@@ -5,19 +5,21 @@ from __future__ import annotations
 import json
 import re
 from array import array
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fairlead.data.formats.turns import as_turns
 from fairlead.data.history import History
 from fairlead.data.lazy import select
+from fairlead.data.rendering.templates import render_turns
 from fairlead.data.sources import Counts
 from fairlead.data.splits import keyed_hash
 from fairlead.data.variants import identify_prompts
 from fairlead.errors import DataError
-from fairlead.types import Labelled, Preference, Prompt, Record, Text
+from fairlead.types import Demonstration, Labelled, Preference, Prompt, Record, Text, list_responses, remove_call_ids
 
 
 def split_records(
@@ -59,8 +61,15 @@ def restore_split(records: Sequence[Any], hashes: Collection[str]) -> tuple[Sequ
     Unlike `split_records`, this can never hold out a prompt that was trained on, however the data are read by now.
     """
     stored = set(hashes)
-    is_heldout = np.fromiter((hash_prompt(prompt_key(record)) in stored for record in records), np.bool_)
+    is_heldout = np.fromiter((not stored.isdisjoint(_hash_readings(record)) for record in records), np.bool_)
     return _separate(records, is_heldout)
+
+
+def _hash_readings(record: Record) -> Iterator[str]:
+    """A run may also have stored a conversation up to its last turn, if it read only that turn as the response."""
+    yield hash_prompt(prompt_key(record))
+    if isinstance(record, Demonstration | Labelled) and isinstance(record.response, tuple):
+        yield hash_prompt(prompt_key(Prompt((*as_turns(record.prompt), *record.response[:-1]))))
 
 
 def _separate(records: Sequence[Any], is_heldout: NDArray[np.bool_]) -> tuple[Sequence[Any], Sequence[Any]]:
@@ -112,7 +121,7 @@ def prompt_key(record: Record) -> str:
     """
     prompt = record.text if isinstance(record, Text) else record.prompt
     if not prompt and isinstance(record, Labelled | Preference):  # A review has no prompt, so its text is the key.
-        prompt = record.response if isinstance(record, Labelled) else record.chosen
+        prompt = render_turns(list_responses(record)[0])
     if not isinstance(prompt, str) and [turn["role"] for turn in prompt] == ["user"]:
         prompt = prompt[0]["content"]
     if isinstance(prompt, str):
@@ -131,7 +140,4 @@ def problem_key(row: Prompt) -> str:
 
 def _strip_ids(turn: Mapping[str, Any]) -> dict[str, Any]:
     """Remove tool call IDs and template arguments, so that prompts that differ only in these have the same key."""
-    fields = {key: turn[key] for key in turn.keys() - {"tool_call_id", "name", "chat_template_kwargs"}}
-    if "tool_calls" in fields:
-        fields["tool_calls"] = [{key: call[key] for key in call.keys() - {"id"}} for call in turn["tool_calls"]]
-    return fields
+    return {key: value for key, value in remove_call_ids(turn).items() if key != "chat_template_kwargs"}

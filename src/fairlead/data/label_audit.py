@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from fairlead.data.formats import KNOWN_FIELDS, Format, to_snake_case
+from fairlead.data.formats.base import is_list_of
 from fairlead.data.formats.choices import (
     NUMBER,
     SIGNED_VERDICTS,
@@ -19,6 +20,7 @@ from fairlead.data.formats.choices import (
     list_score_columns,
     read_winner,
 )
+from fairlead.data.formats.orders import OrderAudit, suggest_order
 from fairlead.data.formats.scores import SCORE_FIELDS
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
@@ -85,6 +87,8 @@ class LabelAudit:
         self._used: dict[str, _UsedColumn] = {}
         self._unused = defaultdict[tuple[str, _RowKind], _UnusedColumn](_UnusedColumn)
         self._score_columns: dict[str, str] = {}
+        self._ignored_within = [tuple(name.split(".")) for name in ignored if name.count(".") == 1]
+        self._orders = OrderAudit()
         self._first_place = ""
 
     @property
@@ -96,6 +100,9 @@ class LabelAudit:
         if not self._ignored:
             return row
         data = {key: value for key, value in row.data.items() if key in keep or to_snake_case(key) not in self._ignored}
+        for column, key in self._ignored_within:
+            if is_list_of(data.get(column), Mapping):
+                data[column] = [{name: item[name] for name in item if name != key} for item in data[column]]
         return replace(row, data=data)
 
     def skips(self, value: Any) -> bool:
@@ -105,6 +112,11 @@ class LabelAudit:
         """Replace the row's label or verdict according to `data.labels`, or return the reason to skip the row."""
         if not self._mapping:
             return row
+        for name in ("labels", "label"):
+            if isinstance(values := row.data.get(name), list):  # There is one for each response.
+                meanings = [self._mapping.get(normalise(value), value) for value in values]
+                return replace(row, data={**row.data, name: [None if each == "skip" else each for each in meanings]})
+
         pair = find_response_columns(tuple(row.data))
         name = (pair and find_verdict_column(row.data, pair)) or _find_label_column(row)
         if name not in (*VERDICTS, "kto_tag") or (value := normalise(row.data[name])) not in self._mapping:
@@ -128,6 +140,8 @@ class LabelAudit:
             kind = "pair"
         elif format.record is Ranking:
             kind = "ranking"
+            if format.name == "ranking":
+                self._orders.observe(row)
         if format.name in ("choice", "alpaca-eval") and (pair := find_response_columns(tuple(data))):
             kind = "choice"
             name = find_verdict_column(data, pair)
@@ -187,6 +201,7 @@ class LabelAudit:
         for name, column in self._used.items():
             self._check_values(name, column)
         if check_unused:
+            self._orders.check()
             self._check_unused(is_format_forced)
 
     def _check_values(self, name: str, column: _UsedColumn) -> None:
@@ -248,15 +263,18 @@ class LabelAudit:
                 "single": f"label: {name}",
                 "choice": f"choice: {name}",
                 "pair": f"choice: {name}, response_a: COLUMN, response_b: COLUMN",
-                "ranking": "scores: COLUMN",
             }
+            use = (
+                suggest_order(name, is_list=False)
+                if kind == "ranking"
+                else f"use it with data.columns='{{{fields[kind]}}}'"
+            )
             has_scores = kind == "single" and name in SCORE_FIELDS
             threshold = "set data.min_score to the lowest good score, " if has_scores else ""
             raise DataError(
                 f"{self._first_place}: the column {name} looks like a verdict ({_format_counts(counts)}), but it "
                 "would not be used",
-                f"{threshold}use it with data.columns='{{{fields[kind]}}}', or set "
-                f"data.ignore_columns=[{','.join(suspects)}]",
+                f"{threshold}{use}, or set data.ignore_columns=[{','.join(suspects)}]",
             )
 
     def _looks_like_verdict(self, name: str, kind: _RowKind, column: _UnusedColumn) -> bool:

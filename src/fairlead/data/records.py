@@ -22,6 +22,8 @@ from fairlead.data.columns.wording import warn_of_doubts
 from fairlead.data.convert import PLURALS
 from fairlead.data.formats import FORMATS, Notes, RecordType, match_format, normalise_fields
 from fairlead.data.formats.annotations import join_annotation_rows
+from fairlead.data.formats.open_webui import expand_chats
+from fairlead.data.formats.responses import split_at_last_question
 from fairlead.data.formats.scores import apply_threshold, find_score_column, read_score
 from fairlead.data.formats.threads import (
     flatten_message_trees,
@@ -52,7 +54,18 @@ from fairlead.images.locations import get_image_settings
 from fairlead.images.markers import MARKER
 from fairlead.images.problems import BROKEN_IMAGE, collect_problems, list_problems
 from fairlead.images.rows import make_portable
-from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, ShowProgress, Text, no_progress
+from fairlead.types import (
+    Demonstration,
+    Labelled,
+    Preference,
+    Prompt,
+    Ranking,
+    Record,
+    ShowProgress,
+    Text,
+    list_turns,
+    no_progress,
+)
 
 AUDIT_LOOKAHEAD = 1000
 """The number of rows after `data.limit` that are still audited if labels or verdicts are numbers."""
@@ -88,7 +101,7 @@ class _Selection:
         scored = np.flatnonzero(keep[: len(self.scores)] & ~np.isnan(self.scores))
         scores = np.asarray(self.scores)[scored]
         if keeps_best and len(scored):
-            prompts = np.fromiter((keyed_hash(0, repr(records[i].prompt)) for i in map(int, scored)), np.uint64)
+            prompts = np.fromiter((_hash_question(records[i]) for i in map(int, scored)), np.uint64)
             groups = np.unique(prompts, return_inverse=True)[1]
             best = np.full(len(scored), -math.inf)
             np.maximum.at(best, groups, scores)
@@ -102,6 +115,14 @@ class _Selection:
                 "them are learned; set data.min_score to leave out the low ones"
             )
         return keep
+
+
+def _hash_question(record: Demonstration) -> int:
+    """Two rated conversations respond to the same prompt even if they called different tools after it."""
+    prompt = record.prompt
+    if not isinstance(prompt, str):
+        prompt, _ = split_at_last_question([*prompt, list_turns(record.response)[0]])
+    return keyed_hash(0, repr(prompt))
 
 
 def load_records(
@@ -291,6 +312,7 @@ def _normalise_rows(
     sample: RowSample,
 ) -> Iterator[NormalisedRow]:
     """Normalise the rows of one source, and join those that belong together."""
+    rows = expand_chats(rows, notes, is_judged=record in (Preference, Ranking, Labelled))
     rows = flatten_message_trees(
         join_annotation_rows(rows), as_rankings=record in (Preference, Ranking), skip_spam=audit is not None
     )

@@ -24,17 +24,17 @@ from fairlead.data.formats import (
     to_snake_case,
 )
 from fairlead.data.formats.annotations import flatten_annotations
-from fairlead.data.formats.context import join_context
+from fairlead.data.formats.base import parse_literal
 from fairlead.data.formats.mapped_fields import complete_fields
 from fairlead.data.formats.scores import convert_thumbs, find_score_column
-from fairlead.data.formats.turns import as_turns, attach_template_arguments
+from fairlead.data.formats.turns import as_list, as_turns
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images.markers import MARKER
 from fairlead.images.problems import BROKEN_IMAGE, BROKEN_MARKER
 from fairlead.images.rows import REFERENCE, check_markers, resolve_references
-from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
+from fairlead.types import Demonstration, Labelled, Preference, Prompt, Record, Text, list_responses, list_turns
 from fairlead.utils.label_parsing import parse_label
 
 LABELS = ("label", "kto_tag")
@@ -90,8 +90,6 @@ def normalise_row(
     result = normalise_fields(named, notes)
     if not isinstance(result, Dropped):
         result = complete_fields(result, columns or ())
-    if columns and "context" in columns and not isinstance(result, Dropped):
-        result = join_context(result)
     if audit is not None and not isinstance(result, Dropped):
         # Flattening an annotation tool's layout can reveal more columns to ignore.
         result = audit.remove_ignored(result, keep=columns or ())
@@ -141,8 +139,6 @@ def _build_records(
     if isinstance(parsed, Dropped):
         return [parsed]
     records = parsed if isinstance(parsed, list) else [parsed]
-    if row.data.get("chat_template_kwargs"):
-        records = [attach_template_arguments(item, row) for item in records]
     outcomes = convert(records, record)
     if conversion := CONVERSIONS.get((type(records[0]), record)):
         notes[CONVERSION_NOTE + conversion[0]] += 1
@@ -178,7 +174,10 @@ def _note_special_tokens(record: Record, place: str, notes: Notes) -> None:
     """Count a record that has special tokens, or the markers of images, which look like them."""
     texts = list(iter_record_texts(record))
     turns = () if isinstance(record, Text) else as_turns(record.prompt)
-    responses = [turn["content"] for turn in turns if turn["role"] == "assistant"] + texts[len(turns) :]
+    turns = [*turns, *(turn for response in list_responses(record) for turn in list_turns(response))]
+    responses = (
+        texts if isinstance(record, Text) else [turn["content"] for turn in turns if turn["role"] == "assistant"]
+    )
     text = "\n".join(texts)
     check_markers(text, "\n".join(responses), place)
     if MARKER.search(text):
@@ -280,25 +279,30 @@ def _lift_nested(row: Row, names: Iterable[str]) -> Row:
     nested: dict[str, Any] = {}
     for name in names:
         column, *keys = name.split(".")
-        if keys and name not in row.data and isinstance(row.data.get(column, ""), Mapping | None):
-            value = row.data[column]
-            for key in keys:
-                value = value.get(key) if isinstance(value, Mapping) else None
-            nested[name] = value
+        if keys and name not in row.data:
+            value = row.data.get(column, "")
+            value = parse_literal(value) or value if isinstance(value, str) else value
+            if isinstance(value, Mapping | list | None):
+                nested[name] = _get_nested(value, keys)
     return replace(row, data=row.data | nested) if nested else row
 
 
+def _get_nested(value: Any, keys: list[str]) -> Any:
+    """A list stands for each of its items, so `responses.votes` is a list of votes."""
+    if not keys:
+        return value
+    if isinstance(value, list):
+        return [_get_nested(item, keys) for item in value]
+    return _get_nested(value.get(keys[0]), keys[1:]) if isinstance(value, Mapping) else None
+
+
 def iter_record_texts(record: Record) -> Iterator[str]:
+    """Yield the content of each turn of a record."""
     if isinstance(record, Text):
         yield record.text
         return
-    yield from [record.prompt] if isinstance(record.prompt, str) else (turn["content"] for turn in record.prompt)
-    match record:
-        case Preference():
-            yield from (record.chosen, record.rejected)
-        case Ranking():
-            yield from record.responses
-        case Labelled() | Demonstration():
-            yield record.response if isinstance(record.response, str) else record.response["content"]
-        case Prompt():
-            pass
+    for part in (record.prompt, *list_responses(record)):
+        if isinstance(part, str):
+            yield part
+        else:
+            yield from (turn["content"] for turn in as_list(part))

@@ -35,7 +35,7 @@ SYSTEM: Message = {"role": "system", "content": "s"}
         ({"system_prompt": "s", "question": "q", "response": "a"}, "prompt-response",
          Demonstration((SYSTEM, user("q")), "a")),
         ({"prompt": [user("q")], "completion": [assistant("a"), user("b"), assistant("c")]}, "prompt-response",
-         Demonstration((user("q"), assistant("a"), user("b")), "c")),
+         Demonstration((user("q"),), (assistant("a"), user("b"), assistant("c")))),
         ({"instruction": "i", "input": "", "output": "o"}, "alpaca", Demonstration("i", "o")),
         ({"instruction": "i", "input": "x", "output": "o"}, "alpaca", Demonstration("i\n\nx", "o")),
         ({"instruction": "i", "output": "o"}, "alpaca", Demonstration("i", "o")),
@@ -94,9 +94,12 @@ def test_inputs_that_are_not_placeholders_are_kept(input_text: str) -> None:
     [
         ({"instruction": "i", "output": True}, "output must be text, got bool True"),
         ({"instruction": "i", "output": ["a", 3]}, "output must be a list of texts, got list ['a', 3]"),
-        ({"instruction": ["i"], "output": "o"}, "instruction must be text, got list ['i']"),
+        ({"instruction": ["i"], "output": "o"}, "instruction contains 'i', which is not a message"),
         ({"instruction": "i", "input": True, "output": "o"}, "input must be text, got bool True"),
-        ({"instruction": "i", "output": "o", "history": ["a"]}, "history must be a list of [question, answer]"),
+        (
+            {"instruction": "i", "output": "o", "history": ["a"]},
+            "history must be a list of messages, or of [question, answer]",
+        ),
         ({"instruction": "i", "instances": ["a"]}, "instances must be a list of {input, output}"),
         ({"instruction": "i", "instances": [{"input": ""}]}, "output must be text, got NoneType None"),
         ({"prompt": [assistant("a")]}, "the prompt ends in an assistant turn"),

@@ -79,24 +79,22 @@ def test_pairs_are_parsed_from_each_format(row: dict[str, Any], format: str, pai
     ("row", "reason"),
     [
         ({"chosen": [user("q"), assistant("c")], "rejected": [user("p"), assistant("r")]}, "prompts differ"),
-        ({"chosen": [user("q"), assistant("a"), user("b"), assistant("c")], "rejected": [user("q"), assistant("r")]},
-         "prompts differ"),
+        ({"chosen": [user("q"), assistant("a"), user("b"), assistant("c")],
+          "rejected": [user("q"), assistant("a"), user("d"), assistant("r")]}, "prompts differ"),
         ({"prompt": "q", "chosen": [user("p"), assistant("c")], "rejected": [user("p"), assistant("r")]},
          "prompts differ"),
         ({"chosen": [assistant("c")], "rejected": [assistant("r")]}, "nothing before the response"),
-        ({"prompt": "q", "chosen": [assistant("", tool_calls=[{"function": {"name": "f"}}])],
-          "rejected": [assistant("r")]}, "a tool call is compared"),
     ],
 )  # fmt: skip
 def test_an_invalid_pair_is_dropped_with_a_reason(row: dict[str, Any], reason: str) -> None:
     assert parse(row) == reason
 
 
-def test_the_reasoning_of_a_compared_response_is_removed_and_noted() -> None:
+def test_the_reasoning_of_a_compared_response_is_kept() -> None:
     notes = Counter[str]()
     row = {"prompt": "q", "chosen": [assistant("c", reasoning_content="hm")], "rejected": [assistant("r")]}
-    assert parse(row, notes) == Preference("q", "c", "r")
-    assert notes == {"reasoning of a compared response removed": 1}
+    assert parse(row, notes) == Preference("q", assistant("c", reasoning_content="hm"), "r")
+    assert not notes
 
 
 @pytest.mark.parametrize("score", ["five", True, float("nan")])

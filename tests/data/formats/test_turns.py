@@ -287,7 +287,9 @@ def test_a_conversation_with_a_label_becomes_a_labelled_record() -> None:
     assert parse(row) == Labelled((make_turn("system", "s"), make_turn("user", "q")), "a", False)  # type: ignore[arg-type]
     assert parse({**row, "messages": row["messages"][:2]}) == "does not end in an assistant turn"
     call = make_turn("assistant", None, tool_calls=[CALL])
-    assert parse({**row, "messages": [*row["messages"][:2], call]}) == "a tool call is labelled"
+    assert (
+        parse({**row, "messages": [*row["messages"][:2], call]}).response["tool_calls"][0]["function"]["name"] == "add"
+    )
 
 
 def test_the_messages_format_reads_an_lmflow_conversation() -> None:

@@ -17,10 +17,11 @@ from fairlead.apps.align.request import Request
 from fairlead.apps.inspection.records import detect_record_kind
 from fairlead.config import Recipe
 from fairlead.data.columns.usage import ColumnUse
-from fairlead.data.filters import NUM_DETECTION_ROWS
+from fairlead.data.filters import NUM_DETECTION_ROWS, get_responses
 from fairlead.data.formats import Notes, RecordType, match_format
 from fairlead.data.formats.attributes import is_rated
 from fairlead.data.formats.base import is_list_of
+from fairlead.data.formats.open_webui import expand_chats
 from fairlead.data.formats.scores import find_score_column, read_score
 from fairlead.data.heldout import prompt_key
 from fairlead.data.label_audit import LabelAudit
@@ -134,6 +135,7 @@ def _iter_rows(recipe: Recipe, record: RecordType) -> Iterator[Row]:
     data = recipe.data
     audit = LabelAudit(data.labels, data.ignore_columns)
     rows = (row for _, source in open_sources(data.path or (), record, False, Notes()) for row in source)
+    rows = expand_chats(rows, Notes(), is_judged=True)
     with use_image_settings(data.image_folder):
         normalised = (
             normalise_row(row, data.columns, audit, Notes(), reads_thumbs=True).row for row in islice(rows, data.limit)
@@ -212,7 +214,7 @@ def read_split(recipe: Recipe, record: RecordType, progress: ShowProgress) -> Sp
 
 def describe_repeated_pairs(pairs: Iterable[Preference]) -> list[str]:
     """Count the pairs that occur again, and those that also occur with their sides exchanged."""
-    keys = Counter((hash(prompt_key(pair)), hash(pair.chosen), hash(pair.rejected)) for pair in pairs)
+    keys = Counter((hash(prompt_key(pair)), *map(hash, get_responses(pair))) for pair in pairs)
     num_duplicates = keys.total() - len(keys)
     num_contradicted = sum(count for (prompt, first, second), count in keys.items() if (prompt, second, first) in keys)
 

@@ -7,45 +7,53 @@ from difflib import get_close_matches
 from functools import lru_cache
 
 from fairlead.data.formats.attributes import RATED_RESPONSES, is_rated, parse_rated
-from fairlead.data.formats.base import MEDIA, PROMPT_EXTRAS, Format, Notes, Parsed, RecordType, find_field, is_list_of
+from fairlead.data.formats.base import MEDIA, PROMPT_EXTRAS, Notes, Parsed, RecordType, find_field, is_list_of
 from fairlead.data.formats.choices import (
     CHOICE_PROMPTS,
     RESPONSE_COLUMNS,
+    SCORE_COLUMNS,
     VERDICTS,
     find_response_columns,
     is_alpaca_eval,
     is_choice,
     parse_choice,
 )
+from fairlead.data.formats.definition import Format
 from fairlead.data.formats.demonstrations import (
     LABELLED_PROMPTS,
     LABELLED_RESPONSES,
-    PROMPTS,
     has_label,
     has_text_response,
-    is_graded,
     make_demonstration_parser,
     make_multi_response_parser,
     parse_graded,
     parse_labelled,
+    parse_labelled_messages,
+    parse_messages,
     parse_prompt,
     parse_questions,
     parse_seed_task,
+    read_graded,
 )
 from fairlead.data.formats.preferences import (
-    RANKING_PROMPTS,
-    RANKING_RESPONSES,
+    PAIR_SCORES,
     are_plain_texts,
     are_transcripts,
     are_turns,
     awaits_response,
-    is_ranking,
     is_rejection,
     make_pair_parser,
     parse_judgement,
     parse_plain_texts,
-    parse_ranking,
     parse_rejection,
+)
+from fairlead.data.formats.prompts import PROMPTS
+from fairlead.data.formats.rankings import (
+    RANKING_PROMPTS,
+    RANKING_RESPONSES,
+    SCORE_LISTS,
+    is_ranking,
+    parse_ranking,
     read_ranked_responses,
 )
 from fairlead.data.formats.scores import SCORE_FIELDS, THUMB_FIELDS
@@ -53,12 +61,10 @@ from fairlead.data.formats.text import is_labelled, parse_sentiment, parse_text
 from fairlead.data.formats.tidy import (
     CONVERSATION_FIELDS,
     LIST_FIELDS,
-    TEXT_OR_TURN_FIELDS,
     normalise_columns,
     to_snake_case,
 )
 from fairlead.data.formats.transcripts import is_transcript, parse_transcript
-from fairlead.data.formats.turns import parse_labelled_messages, parse_messages
 from fairlead.data.sources import Dropped, Row
 from fairlead.errors import ConfigError, DataError
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text
@@ -143,6 +149,7 @@ FORMATS: dict[str, Format] = {
             parse_plain_texts,
             are_plain_texts,
             prompt=("chosen", "rejected"),
+            has_prompt=False,
         ),
         Format(
             "stack-exchange-paired",
@@ -205,7 +212,7 @@ FORMATS: dict[str, Format] = {
             Labelled,
             ("question",),
             parse_graded,
-            lambda data: any(map(is_graded, data.values())),
+            lambda data: any(map(read_graded, data.values())),
         ),
         Format(
             "seed-tasks",
@@ -281,6 +288,7 @@ FORMATS: dict[str, Format] = {
             ("text", "label"),
             parse_sentiment,
             is_labelled,
+            has_prompt=False,
         ),
         Format("text", "plain text", Text, ("text",), parse_text),
         Format("prompt", "a prompt without a response", Prompt, (PROMPTS,), parse_prompt),
@@ -295,7 +303,6 @@ KNOWN_FIELDS = frozenset(
             *PROMPT_EXTRAS,
             *MEDIA,
             *CONVERSATION_FIELDS,
-            *TEXT_OR_TURN_FIELDS,
             *LIST_FIELDS,
             *RESPONSE_COLUMNS,
             *VERDICTS,
@@ -306,7 +313,9 @@ KNOWN_FIELDS = frozenset(
     )
 )
 """The field names that formats use. Columns are matched to them regardless of case."""
-_RENAMED_FIELDS = KNOWN_FIELDS | {*SCORE_FIELDS, *THUMB_FIELDS, "problem"}
+_RENAMED_FIELDS = KNOWN_FIELDS.union(
+    SCORE_FIELDS, SCORE_COLUMNS, SCORE_LISTS, THUMB_FIELDS, ["problem"], (name for pair in PAIR_SCORES for name in pair)
+)
 
 UNSUPPORTED_LMFLOW_TYPES = {
     "float_only": "its rows are numbers, so there is no text to train on",

@@ -41,6 +41,8 @@ def flatten_annotations(row: Row, columns: Mapping[str, str], notes: Notes) -> R
     data = row.data
     if data.keys().isdisjoint(("annotations", "fields", "status", "_server_id", "external_id")):
         return row
+    if isinstance(data.get("annotations"), str) and isinstance(data.get("data"), str):  # A table has them as text.
+        data = data | {name: parse_literal(data[name]) for name in ("data", "annotations")}
     name, tool = ("annotations", "Label Studio") if "annotations" in data else ("fields", "Argilla")
     try:
         task = _read_label_studio(data) or _read_argilla(data) or _read_argilla_table(data)
@@ -89,9 +91,12 @@ def _read_label_studio(data: Data) -> _Task | Dropped | None:
         return Dropped("skipped by the annotator")
 
     task = _Task(dict(data["data"]))
+    _read_ranker(task, [annotation for annotation in completed if annotation.get("ground_truth")] or completed)
     for annotation in completed:
         for result in annotation.get("result", ()):
             value = result.get("value", {})
+            if "ranker" in value:
+                continue
             answer = next((value[key] for key in _STUDIO_VALUES if value.get(key) is not None), None)
             if isinstance(answer, list) and len(answer) == 1:
                 answer = answer[0]
@@ -102,6 +107,26 @@ def _read_label_studio(data: Data) -> _Task | Dropped | None:
             if value.get("selected") is not None:
                 task.comparisons[question] = [name.strip() for name in (result.get("to_name") or "").split(",")]
     return task
+
+
+def _read_ranker(task: _Task, annotations: Sequence[Data]) -> None:
+    """Turn the list that annotators have put in order into `responses` with their mean `ranks`."""
+    values = [result.get("value", {}) for annotation in annotations for result in annotation.get("result", ())]
+    rankers = [value["ranker"] for value in values if "ranker" in value]
+    if not rankers:
+        return
+    if buckets := next((ranker for ranker in rankers if len(ranker) > 1), None):
+        raise ValueError(f"the Ranker has the buckets {', '.join(buckets)}, and only a single order can be read")
+
+    orders = [list(map(str, order)) for ranker in rankers for order in ranker.values()]
+    lists = {name: items for name, items in task.fields.items() if items and is_list_of(items, Mapping)}
+    ids = {name: [str(item.get("id")) for item in items] for name, items in lists.items()}
+    name = next((name for name in ids if sorted(ids[name]) == sorted(orders[0])), None)
+    if name is None:
+        raise ValueError(f"no list has the items {', '.join(orders[0])} of the Ranker")
+    items = task.fields.pop(name)
+    task.fields["responses"] = [item.get("body") or item.get("html") or item.get("title") for item in items]
+    task.fields["ranks"] = [fmean(order.index(each) + 1 for order in orders) for each in ids[name]]
 
 
 def _is_submitted(response: Data) -> bool:

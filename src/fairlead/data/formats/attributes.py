@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
-from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, is_list_of, parse_number, read_string
-from fairlead.data.formats.demonstrations import PROMPTS, read_conversation
+from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, find_field, is_list_of, parse_number
+from fairlead.data.formats.prompts import PROMPTS, read_question
+from fairlead.data.formats.responses import split_responses
+from fairlead.data.formats.turns import read_response_turns
 from fairlead.data.sources import Dropped, Row
 from fairlead.types import Ranking
 
@@ -32,7 +34,9 @@ def parse_rated(row: Row, notes: Notes) -> Parsed:
     score = mean_scores(attributes)[0] if attributes else None
     if score is None:
         return Dropped("no score of an attribute")
-    return Ranking(read_conversation(row, PROMPTS, notes), (read_string(row, RATED_RESPONSES),), (score,), attributes)
+    turns = read_response_turns(row, find_field(row.data, RATED_RESPONSES), notes)
+    split = split_responses(read_question(row, PROMPTS, notes), [turns], row)
+    return split if isinstance(split, Dropped) else Ranking(split.prompt, tuple(split.responses), (score,), attributes)
 
 
 def read_attributes(row: Row, answers: Sequence[Any]) -> Attributes:

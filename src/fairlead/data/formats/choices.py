@@ -8,11 +8,11 @@ from functools import lru_cache
 from typing import Any
 
 from fairlead.data.formats.base import Data, Notes, Parsed, parse_number
-from fairlead.data.formats.demonstrations import read_conversation
-from fairlead.data.formats.turns import get_response_text, read_response_turns
+from fairlead.data.formats.preferences import build_preference
+from fairlead.data.formats.prompts import read_question
+from fairlead.data.formats.turns import read_response_turns
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
-from fairlead.types import Preference
 from fairlead.utils.label_parsing import Winner, normalise, parse_verdict
 
 CHOICE_PROMPTS = "prompt|question|instruction|query|context|history|post|input"
@@ -38,6 +38,7 @@ _STEMS = ("response", "answer", "completion", "output", "generation", "summary",
 RESPONSE_COLUMNS = tuple(f"{stem}{mark}{end}" for stem in _STEMS for mark in ("_", "") for end in "012ab")
 _SIDE = re.compile(rf"({'|'.join(_STEMS)})_?([0-2ab])")
 _SCORE_STEMS = ("score", "rating", "reward")
+SCORE_COLUMNS = tuple(f"{stem}_{end}" for stem in _SCORE_STEMS for end in "012ab")
 
 
 @lru_cache(maxsize=1024)
@@ -88,14 +89,9 @@ def parse_choice(row: Row, notes: Notes) -> Parsed:
     margin = _read_signed_margin(row, name, pair)
     if isinstance(margin, Dropped):
         return margin
-    prompt = read_conversation(row, CHOICE_PROMPTS, notes)
-    if not (prompt.strip() if isinstance(prompt, str) else prompt):
-        return Dropped("empty prompt")
-    better, worse = (read_response_turns(row, side, notes)[-1] for side in (pair if margin < 0 else pair[::-1]))
-    texts = get_response_text(better, notes), get_response_text(worse, notes)
-    if texts[0] is None or texts[1] is None:
-        return Dropped("a tool call is compared")
-    return Preference(prompt, texts[0], texts[1], None if math.isinf(margin) else abs(margin))
+    better, worse = (read_response_turns(row, side, notes) for side in (pair if margin < 0 else pair[::-1]))
+    prompt = read_question(row, CHOICE_PROMPTS, notes)
+    return build_preference(row, prompt, better, worse, None if math.isinf(margin) else abs(margin))
 
 
 def _read_signed_margin(row: Row, name: str, pair: tuple[str, str]) -> float | Dropped:

@@ -9,14 +9,20 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
-from fairlead.data.formats.annotations import flatten_annotations
-from fairlead.data.formats.base import Data, Notes, find_field, is_list_of, parse_literal, to_snake_case
+from fairlead.data.formats.base import Data, find_field, is_list_of, parse_literal, to_snake_case
+from fairlead.data.formats.bedrock import convert_bedrock
+from fairlead.data.formats.turns import read_role
+from fairlead.data.formats.vertex import convert_vertex
 from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError, describe_error
 from fairlead.images import rows as images
 from fairlead.utils.label_parsing import parse_label
 
-SEVERAL_TURNS = "the verdict compares conversations that differ in several turns"
+NESTED_FIELDS = (
+    *("conversation_a", "conversation_b", "trajectory", "summaries"),
+    *("toolConfig", "contents", "systemInstruction", "system_instruction"),
+)
+"""The fields in which these layouts have lists or objects. A table stores them as text."""
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _PROMPT_NAMES = ("prompt", "question", "query", "anchor", "instruction", "messages", "conversations")
 
@@ -75,7 +81,7 @@ def _convert_exchanges(data: Data) -> Data | None:
         return None
     items = cast(list[Any], data[name])
     if len(items) > 1 and all(isinstance(item, str) for item in items):
-        turns = [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(items)]
+        turns = _alternate_roles(items)
     elif all(isinstance(item, Mapping) and {"input", "output"} <= item.keys() for item in items):
         pairs = (("user", "input"), ("assistant", "output"))
         turns = [{"role": role, "content": item[key]} for item in items for role, key in pairs]
@@ -98,12 +104,6 @@ def _convert_speaker_pairs(data: Data) -> Data | None:
     return {**{key: value for key, value in data.items() if key != name}, "messages": turns}
 
 
-def _convert_chat_export(data: Data) -> Data | None:
-    chat = data["chat"]
-    is_export = isinstance(chat, Mapping) and "messages" in chat and data.keys().isdisjoint(_PROMPT_NAMES)
-    return {"messages": chat["messages"]} if is_export else None
-
-
 def _convert_image_paths(data: Data) -> Data | None:
     """Read a column of paths, unless the row has the images themselves."""
     if any(to_snake_case(name) in images.COLUMNS and data[name] is not None for name in data):
@@ -116,29 +116,41 @@ def _convert_arena_table(data: Data) -> Data | Dropped | None:
     flags = {"winner_model_a": "model_a", "winner_model_b": "model_b", "winner_tie": "tie"}
     winners = [winner for name, winner in flags.items() if parse_label(data.get(name))]
     fields = {name: value for name, value in data.items() if name not in flags}
-    for name in ("prompt", "response_a", "response_b"):
-        turns = data.get(name)
-        if isinstance(turns, str) and turns.startswith(('["', "['", "[null")):
-            turns = parse_literal(turns)
-        if isinstance(turns, list):
-            if len(turns) != 1:
-                return Dropped(SEVERAL_TURNS)
-            fields[name] = turns[0] or ""
-            if _SURROGATE.search(fields[name]):  # Tokenizers reject these, and JSON escapes can produce them.
-                return Dropped("text contains a lone surrogate")
-    return fields | {"winner": " and ".join(winners) or None}
+    fields["winner"] = " and ".join(winners) or None
+
+    columns = {name: _list_arena_texts(data.get(name)) for name in ("prompt", "response_a", "response_b")}
+    if any(_SURROGATE.search(text) for texts in columns.values() for text in texts):
+        return Dropped("text contains a lone surrogate")  # Tokenizers reject these, and JSON escapes can produce them.
+    fields |= {name: texts[0] for name, texts in columns.items() if texts}
+
+    questions = columns.pop("prompt")
+    for name, answers in columns.items() if len(questions) > 1 else ():
+        if len(answers) != len(questions):
+            return Dropped("a question has no response")
+        texts = [text for exchange in zip(questions, answers, strict=True) for text in exchange]
+        fields[name] = _alternate_roles(texts)[1:]
+    return fields
+
+
+def _list_arena_texts(cell: Any) -> list[str]:
+    texts = parse_literal(cell) if isinstance(cell, str) and cell.startswith(('["', "['", "[null")) else cell
+    return [text or "" for text in cast(list[Any], texts)] if isinstance(texts, list) else []
+
+
+def _alternate_roles(texts: list[str]) -> list[dict[str, Any]]:
+    return [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
 
 
 def _convert_arena_conversations(data: Data) -> Data | Dropped | None:
     """Convert two complete conversations. MT-Bench's `turn` is the number of the exchange that was judged."""
-    sides = [data["conversation_a"], data["conversation_b"]]
-    first, second = (parse_literal(side) if isinstance(side, str) else side for side in sides)
+    first, second = data["conversation_a"], data["conversation_b"]
     if str(data.get("turn")) == "1" and first[0].get("role") == "user":
         first = first[:2]
         second = second[:2]
-    if first[:-1] != second[:-1]:
-        return Dropped(SEVERAL_TURNS)
-    return {**data, "prompt": first[:-1], "response_a": first[-1], "response_b": second[-1]}
+    opening = next((index for index, turn in enumerate(first) if read_role(turn) == "assistant"), len(first))
+    if opening == len(first) or read_role(first[-1]) == "user" or read_role(second[-1]) == "user":
+        return Dropped("does not end in an assistant turn")
+    return {**data, "prompt": first[:opening], "response_a": first, "response_b": second}
 
 
 def _rename_prompt(data: Data) -> Data | Dropped | None:
@@ -153,7 +165,8 @@ def _rename_prompt(data: Data) -> Data | Dropped | None:
 
 _LAYOUTS: tuple[tuple[str, str, Callable[[Data], Data | Dropped | None]], ...] = (
     ("answer", "Prodigy", _convert_prodigy),
-    ("chat", "Open WebUI", _convert_chat_export),
+    ("messages", "Bedrock", convert_bedrock),
+    ("contents", "Vertex AI", convert_vertex),
     *((name, "RLAIF-V", _convert_image_paths) for name in images.PATH_COLUMNS),
     ("texts", "Cauldron", _convert_speaker_pairs),
     ("history", "MT-Bench-101", _convert_speaker_pairs),
@@ -168,12 +181,9 @@ _LAYOUTS: tuple[tuple[str, str, Callable[[Data], Data | Dropped | None]], ...] =
 """For each layout: a field that identifies it, its name and its converter."""
 
 
-def lift_fields(row: Row, notes: Notes | None = None) -> dict[str, Any] | Dropped:
+def lift_fields(row: Row) -> dict[str, Any] | Dropped:
     """Return the row's flattened fields, or the reason to drop the row."""
-    flattened = flatten_annotations(row, {}, Notes() if notes is None else notes)
-    if isinstance(flattened, Dropped):
-        return flattened
-    data = flattened.data
+    data = row.data
     for field, name, lift in _LAYOUTS:
         if field in data:
             try:

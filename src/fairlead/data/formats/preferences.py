@@ -1,43 +1,42 @@
-"""Parses preference pairs and rankings, with their margins and scores."""
+"""Parses preference pairs, with their margins."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from collections.abc import Mapping
 
-from fairlead.data.formats.attributes import mean_scores, read_attributes
 from fairlead.data.formats.base import (
     Data,
     Notes,
     Parsed,
     Parser,
-    build_type_error,
     find_field,
+    is_list_of,
     is_metadata,
     parse_number,
     read_string,
 )
-from fairlead.data.formats.demonstrations import PROMPTS, read_conversation
+from fairlead.data.formats.prompts import PROMPTS, check_question, read_question
+from fairlead.data.formats.responses import (
+    UNTRAINED_RESPONSE,
+    Turns,
+    is_same_turn,
+    split_at_last_question,
+    split_responses,
+)
 from fairlead.data.formats.transcripts import detect_turn_marker, read_transcript
 from fairlead.data.formats.turns import (
-    UNTRAINED_RESPONSE,
-    as_turns,
-    get_response_text,
+    parse_response,
     read_messages,
     read_response_turns,
-    read_tools,
+    remove_last_results,
+    split_system,
 )
 from fairlead.data.sources import Dropped, Row
 from fairlead.errors import DataError
-from fairlead.types import Conversation, Message, Preference, Ranking
+from fairlead.types import Conversation, Preference, Record
 from fairlead.utils.words import find_common_prefix, is_word_boundary
 
-RANKING_PROMPTS = f"{PROMPTS}|input"
-RANKING_RESPONSES = "responses|completions|answers|output"
-
-DIVERGES_EARLY = "the two sides differ before their last turn, which is the only turn that can be compared"
-
-_SCORES = (
+PAIR_SCORES = (
     ("score_chosen", "score_rejected"),
     ("chosen_score", "rejected_score"),
     ("chosen_rating", "rejected_rating"),
@@ -45,11 +44,9 @@ _SCORES = (
     ("rating_chosen", "rating_rejected"),
     ("chosen_avg_rating", "rejected_avg_rating"),
 )
-_ITEM_TEXT = "response|text|content|output|answer"
+_MARGIN_FIELDS = frozenset(("margin", "metadata", *(better for better, _ in PAIR_SCORES)))
 _TRUNCATED = ([True, False], [False, True], [False, False])
 """The values of `finished` that mark a pair with a truncated response."""
-_ITEM_SCORE = "score|overall_score|rating|pm_score"
-_SCORE_LISTS = ("scores", "ranks", "rewards", "ratings")
 
 
 def make_pair_parser(chosen: str, rejected: str, prompt: str | None = None) -> Parser:
@@ -60,62 +57,37 @@ def make_pair_parser(chosen: str, rejected: str, prompt: str | None = None) -> P
 
     def parse(row: Row, notes: Notes) -> Parsed:
         names = find_field(row.data, chosen), find_field(row.data, rejected)
-        explicit_prompt = None if prompt is None else _read_prompt(row, prompt, notes)
-        if explicit_prompt is None and any(isinstance(row.data[name], str) for name in names):
+        question = () if prompt is None else read_question(row, prompt, notes)
+        if prompt is None and any(isinstance(row.data[name], str) for name in names):
             better, worse = (read_transcript(read_string(row, name), notes) for name in names)
         else:
             better, worse = (read_response_turns(row, name, notes) for name in names)
-        for side in (better, worse):
-            if isinstance(side, Dropped):
-                return side
-            if side[-1]["role"] != "assistant":
-                return Dropped("does not end in an assistant turn")
-            if not side[-1].get("counts", True):
-                return Dropped(UNTRAINED_RESPONSE)
-        return _build_preference(row, explicit_prompt, cast(list[Message], better), cast(list[Message], worse), notes)
+        if isinstance(better, Dropped):
+            return better
+        if isinstance(worse, Dropped):
+            return worse
+        return build_preference(row, question, better, worse, _read_margin(row))
 
     return parse
 
 
-def _read_prompt(row: Row, names: str, notes: Notes) -> Conversation:
-    name = find_field(row.data, names)
-    if name in ("messages", "conversations"):
-        return tuple(read_messages(row, name, notes))
-    return read_conversation(row, name, notes)
+def build_preference(
+    row: Row, prompt: Conversation, chosen: Turns, rejected: Turns, margin: float | None
+) -> Preference | Dropped:
+    """Return the pair of two sides that continue or repeat ``prompt``, or the reason why they are none."""
+    for last_turn in (chosen[-1], rejected[-1]):
+        if last_turn["role"] != "assistant":
+            return Dropped("does not end in an assistant turn")
+        if not last_turn.get("counts", True):
+            return Dropped(UNTRAINED_RESPONSE)
 
-
-def _build_preference(
-    row: Row, prompt: Conversation | None, chosen: list[Message], rejected: list[Message], notes: Notes
-) -> Parsed:
-    shared_turns = chosen[:-1]
-    if shared_turns != rejected[:-1]:
-        differing = next((a for a, b in zip(chosen, rejected, strict=False) if a != b), chosen[-1])
-        if differing["role"] == "assistant" and prompt is not None:
-            return Dropped(DIVERGES_EARLY)
-        return Dropped("prompts differ")
-    if prompt is None:
-        prompt = tuple(shared_turns)
-    elif shared_turns and shared_turns != list(as_turns(prompt)):
-        turns = list(as_turns(prompt))
-        if shared_turns[0]["role"] == "assistant":  # Both sides continue the prompt with the same turns.
-            prompt = (*turns, *shared_turns)
-        elif turns and turns[-1]["content"] in [
-            turn["content"] for turn in shared_turns
-        ]:  # Both sides repeat the prompt.
-            prompt = tuple(shared_turns)
-        else:
-            return Dropped("prompts differ")
-    if not isinstance(prompt, str) and not prompt:
-        return Dropped("nothing before the response")
-    if isinstance(prompt, str) and not prompt.strip():
-        return Dropped("empty prompt")
-    better = get_response_text(chosen[-1], notes)
-    worse = get_response_text(rejected[-1], notes)
-    if better is None or worse is None:
-        return Dropped("a tool call is compared")
+    split = split_responses(prompt, (chosen, rejected), row)
+    if isinstance(split, Dropped):
+        return split
     finished = row.data.get("finished")
     is_finished = (finished[0], finished[1]) if finished in _TRUNCATED else (True, True)
-    return Preference(prompt, better, worse, _read_margin(row), read_tools(row), is_finished)
+    better, worse = split.responses
+    return check_question(row, split.prompt) or Preference(split.prompt, better, worse, margin, finished=is_finished)
 
 
 def are_plain_texts(data: Data) -> bool:
@@ -140,11 +112,13 @@ def parse_plain_texts(row: Row, notes: Notes) -> Parsed:
 
 
 def _read_margin(row: Row) -> float | None:
+    if _MARGIN_FIELDS.isdisjoint(row.data):
+        return None
     if "margin" in row.data:
         return parse_number(row, "margin", row.data["margin"])
     metadata = row.data.get("metadata")
     for data in (row.data, metadata if isinstance(metadata, Mapping) else {}):
-        for better, worse in _SCORES:
+        for better, worse in PAIR_SCORES:
             if data.get(better) is not None and data.get(worse) is not None:
                 return parse_number(row, better, data[better]) - parse_number(row, worse, data[worse])
     return None
@@ -164,98 +138,9 @@ def parse_judgement(row: Row, notes: Notes) -> Parsed:
         return Dropped("tie")
     if not 1 <= preference <= 2:
         raise DataError(f"{row.place}: preference must be 0 or between 1 and 2, got {preference!r}")
-    outputs = read_string(row, "output_1"), read_string(row, "output_2")
+    outputs = [read_response_turns(row, name, notes) for name in ("output_1", "output_2")]
     chosen, rejected = outputs if preference < 1.5 else outputs[::-1]
-    return Preference(read_conversation(row, "instruction", notes), chosen, rejected, abs(2 * preference - 3))
-
-
-def is_ranking(data: Data) -> bool:
-    """Return whether the row has a list of responses. A list without scores or ranks must be named `responses`."""
-    name = find_field(data, RANKING_RESPONSES)
-    items = data.get(name)
-    if not isinstance(items, list | tuple) or not items:
-        return items == [] and name != "output"  # No response was sampled for this prompt.
-    if isinstance(items[0], Mapping):
-        if name == "output" and _is_extraction(data, items):
-            return False
-        return items[0].keys() & {*_ITEM_TEXT.split("|")} != set()
-    return isinstance(items[0], str) and (name == "responses" or any(key in data for key in _SCORE_LISTS))
-
-
-def _is_extraction(data: Data, items: Sequence[Any]) -> bool:
-    """Return whether an `output` is one answer that lists things. Those have no scores, or a kind or a span."""
-    keys = {key for item in items if isinstance(item, Mapping) for key in item}
-    has_scores = keys & {*_ITEM_SCORE.split("|"), "rank", "attributes", "annotations"} or data.keys() & {
-        *_SCORE_LISTS,
-        "attributes",
-    }
-    return not has_scores or bool(keys & {"type", "label", "entity", "start"})
-
-
-def parse_ranking(row: Row, notes: Notes) -> Parsed:
-    """Parse responses that have scores, have ranks (1 is the best) or are listed best first.
-
-    Responses that only have per-attribute scores are ranked by their mean.
-    """
-    prompt = read_conversation(row, RANKING_PROMPTS, notes)
-    if isinstance(prompt, str) and prompt.isspace():
-        return Dropped("empty prompt")
-
-    name = find_field(row.data, RANKING_RESPONSES)
-    responses = cast(list[Any], row.data[name])
-    key = next((key for key in _SCORE_LISTS if key in row.data), None)
-    if key is not None:
-        scores = row.data[key]
-        if not isinstance(scores, list) or len(scores) != len(responses):
-            raise build_type_error(row, key, f"a list of {len(responses)} numbers, one for each of {name}", scores)
-    else:
-        scores = [_get_item_score(item) if isinstance(item, Mapping) else None for item in responses]
-    texts = read_ranked_responses(row)
-    attributes = read_attributes(row, responses)
-    if attributes and all(score is None for score in scores):
-        scores = mean_scores(attributes)
-        notes["ranked by the mean of its attributes"] += 1
-
-    # A list of missing scores belongs to a row that nobody has rated yet, so its order means nothing.
-    is_scored = any(score is not None for score in scores) or key is not None
-    if texts and not is_scored:
-        notes["responses without scores, the first is treated as the best"] += 1
-    ranked: list[tuple[float, int]] = []
-    for index, (text, score) in enumerate(zip(texts, scores, strict=True)):
-        if not text.strip():
-            notes["empty response removed from a ranking"] += 1
-        elif is_scored and score is None:
-            notes["response without a score removed from a ranking"] += 1
-        else:
-            value = parse_number(row, key or "score", score) if is_scored else 0.0
-            ranked.append((-value if key == "ranks" else value, index))
-    if len(ranked) < 2:
-        return Dropped("fewer than two responses")
-    ranked.sort(key=lambda item: -item[0])  # The sort is stable, so equal scores keep the row's order.
-    return Ranking(
-        prompt,
-        tuple(texts[index] for _, index in ranked),
-        tuple(score for score, _ in ranked) if is_scored else None,
-        {name: tuple(values[index] for _, index in ranked) for name, values in attributes.items()},
-    )
-
-
-def _get_item_score(item: Data) -> Any:
-    rank = item.get("rank")
-    return -rank if isinstance(rank, int | float) else item.get(find_field(item, _ITEM_SCORE))
-
-
-def read_ranked_responses(row: Row) -> list[str]:
-    """Return every response of a ranking, in the row's order."""
-    name = find_field(row.data, RANKING_RESPONSES)
-    return [_get_item_text(row, name, item) for item in row.data[name]]
-
-
-def _get_item_text(row: Row, name: str, item: Any) -> str:
-    value = item.get(find_field(item, _ITEM_TEXT)) if isinstance(item, Mapping) else item
-    if not isinstance(value, str):
-        raise build_type_error(row, name, "a list of texts, or of {text, score}", item)
-    return value
+    return build_preference(row, read_question(row, "instruction", notes), chosen, rejected, abs(2 * preference - 3))
 
 
 def is_rejection(data: Data) -> bool:
@@ -265,17 +150,37 @@ def is_rejection(data: Data) -> bool:
 
 
 def parse_rejection(row: Row, notes: Notes) -> Parsed:
-    """Parse ms-swift's format: a conversation, or a prompt and its response, plus a rejected response."""
+    """Parse ms-swift's format: a conversation, or a prompt and its response, and what was rejected in its place.
+
+    A rejected response replaces all that follows the last user turn. Each text of a list is one such response.
+    """
+    name = find_field(row.data, "rejected_response|rejected_messages")
+    is_several = bool(row.data[name]) and is_list_of(row.data[name], str)
+    sides = [parse_response(row, name, value, notes) for value in (row.data[name] if is_several else [row.data[name]])]
+
     column = next((name for name in ("messages", "conversations") if isinstance(row.data.get(name), list)), None)
-    prompt = () if column else read_conversation(row, PROMPTS, notes)
-    turns = read_messages(row, column, notes) if column else read_response_turns(row, "response", notes)
-    worse = read_response_turns(row, find_field(row.data, "rejected_response|rejected_messages"), notes)
-    if not turns or turns[-1]["role"] != "assistant":
-        return Dropped("does not end in an assistant turn")
-    context = [*as_turns(prompt), *turns[:-1]] if column or turns[:-1] else prompt
-    return _build_preference(
-        row, context if isinstance(context, str) else tuple(context), [turns[-1]], [worse[-1]], notes
-    )
+    if column is None:
+        prompt = read_question(row, PROMPTS, notes)
+        chosen = read_response_turns(row, "response", notes)
+    else:
+        turns = remove_last_results(read_messages(row, column, notes), notes)
+        if not turns or turns[-1]["role"] != "assistant":
+            return Dropped("does not end in an assistant turn")
+        prompt, chosen = _split_chosen(turns, sides[0])
+
+    pairs = [build_preference(row, prompt, chosen, rejected, _read_margin(row)) for rejected in sides]
+    usable: list[Record] = [pair for pair in pairs if not isinstance(pair, Dropped)]
+    return usable if len(usable) > 1 else pairs[0]
+
+
+def _split_chosen(turns: Turns, rejected: Turns) -> tuple[Conversation, Turns]:
+    """Return the part of the chosen conversation that the rejected side continues or repeats, and the rest."""
+    earlier, response = split_at_last_question(turns)
+    _, rejected_turns = split_system(rejected)
+    opening = next((index + 1 for index, turn in enumerate(turns) if turn["role"] == "user"), 0)
+    if opening and is_same_turn(turns[opening - 1], rejected_turns[0]):
+        return tuple(turns[:opening]), turns
+    return tuple(earlier), response
 
 
 def are_transcripts(data: Data) -> bool:

@@ -20,7 +20,12 @@ _OTHER_SIGNALS = ("label", "kto_tag", "helpfulness", "attributes", "chosen", "re
 def _find_column(data: Data, names: tuple[str, ...]) -> str | None:
     """Return the first of ``names`` in a row that has one response and no other judgement of it."""
     name = next((name for name in names if name in data), None)
-    is_single = name and not data.keys().isdisjoint(_RESPONSE_FIELDS) and data.keys().isdisjoint(_OTHER_SIGNALS)
+    is_single = (
+        name
+        and not isinstance(data[name], list)
+        and not data.keys().isdisjoint(_RESPONSE_FIELDS)
+        and data.keys().isdisjoint(_OTHER_SIGNALS)
+    )
     return name if is_single else None
 
 

@@ -16,10 +16,21 @@ from fairlead.data.formats.base import (
     parse_boolean_label,
     parse_number,
 )
+from fairlead.data.formats.demonstrations import CONVERSATIONS
+from fairlead.data.formats.rankings import is_ranking
+from fairlead.data.formats.responses import split_at_last_question
 from fairlead.data.formats.scores import find_score_column
-from fairlead.data.formats.turns import read_messages
+from fairlead.data.formats.turns import (
+    FEEDBACK_FIELDS,
+    is_messages,
+    read_messages,
+    read_response_turns,
+    remove_last_results,
+)
+from fairlead.data.rendering.templates import render_turns
 from fairlead.data.sources import Dropped, Row
 from fairlead.images import rows as images
+from fairlead.types import Response, build_response, remove_call_ids
 
 _MESSAGE_FIELDS = frozenset(("message_id", "parent_id", "role", "text"))
 _ROLES = {"prompter": "user"}
@@ -114,7 +125,7 @@ def join_consecutive_rows(rows: Iterator[Row], tidy: Callable[[Row], Row | Dropp
 def get_group_key(row: Row, *, uses_scores: bool = False) -> str | None:
     """Return a key for the row's complete prompt, or None unless the row labels or rates a single response."""
     is_judged = not row.data.keys().isdisjoint(_LABEL_FIELDS) or (uses_scores and find_score_column(row.data))
-    if not is_judged:
+    if not is_judged or is_ranking(row.data):
         return None
     row = _split_conversation(row) if uses_scores else row
     fields = _get_prompt_fields(row)
@@ -122,6 +133,8 @@ def get_group_key(row: Row, *, uses_scores: bool = False) -> str | None:
     if not has_prompt or row.data.keys().isdisjoint(_RESPONSE_FIELDS):
         return None
     texts = {name: value for name, value in fields.items() if name not in images.COLUMNS}
+    if is_messages(texts.get("prompt")):  # Two logs of one conversation have different IDs for its calls.
+        texts["prompt"] = list(map(remove_call_ids, read_messages(row, "prompt", Notes())))
     return repr(texts) + "".join(images.read_columns(fields, row.place))
 
 
@@ -133,20 +146,27 @@ def lacks_prompt(row: Row) -> bool:
 
 def join_group(rows: Sequence[Row]) -> Row:
     """Join rows with the same group key into one ranking. The result does not depend on their order."""
-    ordered = sorted(map(_split_conversation, rows), key=_get_response)
+    ordered = sorted(map(_split_conversation, rows), key=lambda row: render_turns(_get_response(row)))
     return Row({**_get_prompt_fields(ordered[0]), **_collect_responses(ordered)}, rows[0].place)
 
 
 def _split_conversation(row: Row) -> Row:
     """Return a row whose conversation ends in a response as a prompt and that response. Other rows are unchanged."""
-    turns = row.data.get(find_field(row.data, "messages|conversations|conversation"))
-    if not isinstance(turns, list) or len(turns) < 2 or not row.data.keys().isdisjoint(_RESPONSE_FIELDS):
+    name = find_field(row.data, CONVERSATIONS)
+    messages = row.data.get(name)
+    if not isinstance(messages, list) or len(messages) < 2 or not row.data.keys().isdisjoint(_RESPONSE_FIELDS):
         return row
-    *prompt, response = read_messages(row, find_field(row.data, "messages|conversations|conversation"), Notes())
-    if response["role"] != "assistant":
+
+    # The row itself judges its last response, so a thumb down on that message must not exclude it.
+    *earlier, last = cast(list[Any], messages)
+    if isinstance(last, Mapping):
+        last = {key: value for key, value in last.items() if key not in FEEDBACK_FIELDS}
+    turns = remove_last_results(read_messages(Row({name: [*earlier, last]}, row.place), name, Notes()), Notes())
+    if not turns or turns[-1]["role"] != "assistant":
         return row
+    prompt, response = split_at_last_question(turns)
     others = {name: value for name, value in row.data.items() if name not in _PROMPT_FIELDS}
-    return Row({**others, "prompt": prompt, "response": response["content"]}, row.place)
+    return Row({**others, "prompt": prompt, "response": response}, row.place)
 
 
 def _get_prompt_fields(row: Row) -> dict[str, Any]:
@@ -154,11 +174,9 @@ def _get_prompt_fields(row: Row) -> dict[str, Any]:
     return {name: row.data[name] for name in names if row.data.get(name) not in (None, "")}
 
 
-def _get_response(row: Row) -> str:
-    response = next(row.data[name] for name in _RESPONSE_FIELDS if name in row.data)
-    turn = response[-1] if isinstance(response, list) and response else response
-    text = turn.get("content") if isinstance(turn, Mapping) else turn
-    return "" if text is None else str(text)
+def _get_response(row: Row) -> Response:
+    name = next(name for name in _RESPONSE_FIELDS if name in row.data)
+    return "" if row.data[name] in (None, []) else build_response(read_response_turns(row, name, Notes()))
 
 
 def _collect_responses(rows: Sequence[Row]) -> dict[str, Any]:
@@ -168,11 +186,13 @@ def _collect_responses(rows: Sequence[Row]) -> dict[str, Any]:
         attributes = {name: [row.data.get(name) for row in rows] for name in HELPSTEER if name in rows[0].data}
         return {"responses": responses, "attributes": attributes}
     if all(find_score_column(row.data) for row in rows):  # A response that was scored twice gets the mean.
-        by_response: dict[str, list[float]] = {}
+        by_text: dict[str, tuple[Response, list[float]]] = {}
         for response, row in zip(responses, rows, strict=True):
             if row.data[name := str(find_score_column(row.data))] is not None:
-                by_response.setdefault(response, []).append(parse_number(row, name, row.data[name]))
-        return {"responses": list(by_response), "scores": list(map(fmean, by_response.values()))}
+                _, scores = by_text.setdefault(render_turns(response), (response, []))
+                scores.append(parse_number(row, name, row.data[name]))
+        means = [fmean(scores) for _, scores in by_text.values()]
+        return {"responses": [response for response, _ in by_text.values()], "scores": means}
     labels = [parse_boolean_label(row.data.get("label", row.data.get("kto_tag"))) for row in rows]
     if all(label is None for label in labels):  # Without scores, the responses would be ranked by their order.
         return {"responses": []}

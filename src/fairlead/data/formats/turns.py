@@ -5,21 +5,22 @@ from __future__ import annotations
 import json
 import unicodedata
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any, cast
 
-from fairlead.data.formats.base import Data, Notes, Parsed, build_type_error, find_field, parse_boolean_label
-from fairlead.data.sources import Dropped, Row, clip
+from fairlead.data.formats.base import Data, Notes, build_type_error, parse_boolean_label
+from fairlead.data.sources import Row, clip
 from fairlead.errors import DataError
 from fairlead.images.rows import PART_TYPES, insert_images, read_columns, read_part
-from fairlead.types import Conversation, Demonstration, Labelled, Message, Prompt, Record, Text, Tools
+from fairlead.types import Conversation, Message, Tools
 from fairlead.utils.label_parsing import normalise
 
+_CALL_ROLES = ("function_call", "tool_call")
+"""The content of such a message is a tool call, written as JSON."""
 ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human", "prompter"), "user"),
-    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bing", "bard", "model", "function_call"), "assistant"),
-    **dict.fromkeys(("tool", "function", "observation", "ipython"), "tool"),
+    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bing", "bard", "model", *_CALL_ROLES), "assistant"),
+    **dict.fromkeys(("tool", "function", "observation", "ipython", "tool_response"), "tool"),
 }
 """Maps the speaker names that data sets use to roles."""
 WEIGHT_FIELDS = ("loss_weight", "weight", "loss", "train")
@@ -27,92 +28,85 @@ WEIGHT_FIELDS = ("loss_weight", "weight", "loss", "train")
 `train`.
 """
 FEEDBACK_FIELDS = ("annotation", "feedback", "rating", "thumbs")
-UNTRAINED_RESPONSE = "a response is marked as not to be learned"
-
-
-def parse_messages(row: Row, notes: Notes) -> Parsed:
-    """Parse a conversation as a Demonstration of its last response, or as a Prompt if it ends in another role."""
-    turns = read_messages(row, find_field(row.data, "messages|conversations|conversation"), notes)
-    if not turns:
-        return Dropped("no turns")
-    if not turns[-1].get("counts", True):
-        trained = [i for i, turn in enumerate(turns) if turn["role"] == "assistant" and turn.get("counts", True)]
-        if not trained:
-            return Dropped("every response has weight 0")
-        turns = turns[: trained[-1] + 1]
-        notes["turns after the last trained response removed"] += 1
-    *prompt, response = turns
-    if response["role"] != "assistant":
-        return Prompt(tuple(turns), tools=read_tools(row))
-    if not prompt:
-        return Dropped("nothing before the response")
-    is_text = response.keys() <= {"role", "content"}
-    return Demonstration(tuple(prompt), response["content"] if is_text else response, read_tools(row))
-
-
-def parse_labelled_messages(row: Row, notes: Notes) -> Parsed:
-    """Parse a conversation whose last response is labelled good or bad, as KTO uses them."""
-    turns = read_messages(row, find_field(row.data, "messages|conversations|conversation"), notes)
-    if not turns or turns[-1]["role"] != "assistant":
-        return Dropped("does not end in an assistant turn")
-    if not turns[-1].get("counts", True):
-        return Dropped(UNTRAINED_RESPONSE)
-    response = get_response_text(turns[-1], notes)
-    label = parse_boolean_label(row.data[find_field(row.data, "label|kto_tag")])
-    assert label is not None  # `has_label` has checked this.
-    return Dropped("a tool call is labelled") if response is None else Labelled(tuple(turns[:-1]), response, label)
+_SINGLE_RESPONSES = ("response", "completion", "output")
 
 
 def read_messages(row: Row, name: str, notes: Notes) -> list[Message]:
-    """Return the messages in a field, preceded by the row's system prompt.
+    """Return the messages in a field. Consecutive turns of one role are joined, and counted in ``notes``."""
+    return _parse_turns(row, name, row.data[name], notes)
 
-    LMFlow's ``{"messages": ...}`` is accepted too. Consecutive turns of one role are joined by a blank line and
-    counted in ``notes``.
-    """
-    value = row.data[name]
-    system = row.data.get("system") or row.data.get("system_prompt")
-    if isinstance(value, Mapping) and "messages" in value:
+
+def _parse_turns(row: Row, name: str, value: Any, notes: Notes) -> list[Message]:
+    system = None
+    if isinstance(value, Mapping) and "messages" in value:  # As in LMFlow, or in a logged request.
         value, system = value["messages"], value.get("system")
-    if not isinstance(value, list):
+    elif read_role(value):
+        value = [value]
+    if not isinstance(value, list | tuple):
         raise build_type_error(row, name, "a list of messages", value)
+    if system is not None and not isinstance(system, str):
+        raise build_type_error(row, "system", "text", system)
+
     turns: list[Message] = []
     for item in cast(list[Any], value):
         turn = _parse_message(row, name, item, notes)
         if turns and _can_join(turns[-1], turn):
             turns[-1]["content"] += f"\n\n{turn['content']}"
             notes["consecutive turns of one role joined"] += 1
+        elif turns and item.get("role") == "tool_call" and turns[-1]["role"] == "assistant":
+            # ms-swift writes each call as a message of its own, after the text of the same turn.
+            turns[-1]["tool_calls"] = [*turns[-1].get("tool_calls", ()), *turn.get("tool_calls", ())]
         else:
             turns.append(turn)
-    if isinstance(system, str) and system.strip() and turns:
-        if turns[0]["role"] != "system":
-            turns.insert(0, Message(role="system", content=system))
-        elif turns[0]["content"] != system:
-            notes["system column ignored because the conversation has a system turn"] += 1
-    elif system is not None and not isinstance(system, str):
-        raise build_type_error(row, "system", "text", system)
+    if system and system.strip() and turns and turns[0]["role"] != "system":
+        turns.insert(0, Message(role="system", content=system))
     return turns
 
 
 def read_response_turns(row: Row, name: str, notes: Notes) -> list[Message]:
-    """Return a response as messages. The field may be text, one message, or messages that end in an assistant turn."""
-    value = row.data[name]
+    """Return the response in a field as messages."""
+    return parse_response(row, name, row.data[name], notes)
+
+
+def parse_response(row: Row, name: str, value: Any, notes: Notes) -> list[Message]:
+    """Return a response as messages. It may be text, JSON to learn, one message, or several."""
     if isinstance(value, str | int | float) and not isinstance(value, bool):
         return [Message(role="assistant", content=str(value))]
-    if name in ("response", "completion", "output") and is_structured_answer(value):
+    if is_structured_answer(value) and (name in _SINGLE_RESPONSES or not _wraps_text(value)):
         notes[f"{name} written as JSON"] += 1
         return [Message(role="assistant", content=json.dumps(value, ensure_ascii=False, default=str))]
-    if isinstance(value, Mapping) and "messages" not in value:
-        turns = [_parse_message(row, name, value, notes)]
-    elif isinstance(value, list | Mapping):
-        turns = read_messages(row, name, notes)
-    else:
+    if not isinstance(value, list | tuple | Mapping):
         raise build_type_error(row, name, "text", value)
+
+    is_one_message = isinstance(value, Mapping) and "messages" not in value
+    turns = remove_last_results(_parse_turns(row, name, [value] if is_one_message else value, notes), notes)
     if not turns or turns[-1]["role"] != "assistant":
         raise DataError(
             f"{row.place}: {name} does not end in an assistant turn: {clip(value)}",
             "a response must be text, or a list of messages whose last role is assistant",
         )
     return turns
+
+
+def _wraps_text(value: Any) -> bool:
+    """Return whether an object has a text next to other fields. Those may describe the text, as a score does."""
+    return any(isinstance(item.get(key), str) for item in as_list(value) for key in ("text", "content", "response"))
+
+
+def remove_last_results(turns: list[Message], notes: Notes) -> list[Message]:
+    """Remove the tool results at the end of a response. No turn that follows them could learn from them."""
+    size = len(turns)
+    while size and turns[size - 1]["role"] == "tool":
+        size -= 1
+    if size < len(turns):
+        notes["tool results after the last response removed"] += 1
+    return turns[:size]
+
+
+def is_messages(value: Any) -> bool:
+    """Return whether a value is a message, a list of messages, or an object with such a list in `messages`."""
+    items = as_list(value["messages"] if isinstance(value, Mapping) and "messages" in value else value)
+    return bool(items) and all(map(read_role, items))
 
 
 def read_role(item: Any) -> str | None:
@@ -142,13 +136,10 @@ def as_turns(prompt: Conversation) -> Sequence[Message]:
     return [Message(role="user", content=prompt)] if isinstance(prompt, str) else prompt
 
 
-def get_response_text(message: Message, notes: Notes) -> str | None:
-    """Return the text of a response that is compared or labelled, or None if it is a tool call."""
-    if message.get("tool_calls"):
-        return None
-    if "reasoning_content" in message:
-        notes["reasoning of a compared response removed"] += 1
-    return message["content"]
+def split_system(turns: Sequence[Message]) -> tuple[Sequence[Message], Sequence[Message]]:
+    """Return the system turn with which a conversation begins, if it has one, and the other turns."""
+    size = int(bool(turns) and turns[0]["role"] == "system")
+    return turns[:size], turns[size:]
 
 
 def _can_join(before: Message, turn: Message) -> bool:
@@ -166,7 +157,7 @@ def _parse_message(row: Row, name: str, item: Any, notes: Notes) -> Message:
     if role is None or (content is None and role != "assistant"):
         raise _build_message_error(place, item)
     message = Message(role=role, content="")
-    if isinstance(speaker, str) and speaker.lower() == "function_call":
+    if isinstance(speaker, str) and speaker.lower() in _CALL_ROLES:
         calls += [_parse_tool_call(place, call) for call in as_list(_parse_json(place, content))]
     elif isinstance(content, str):
         message["content"] = content
@@ -184,8 +175,8 @@ def _parse_message(row: Row, name: str, item: Any, notes: Notes) -> Message:
             message[key] = fields[key]
     if isinstance(fields.get("chat_template_kwargs"), dict):
         message["chat_template_kwargs"] = fields["chat_template_kwargs"]
-    _apply_weight(place, fields, message, notes)
     if len(fields) > 2:
+        _apply_weight(place, fields, message, notes)
         _apply_attachments(place, fields, message, notes)
     return message
 
@@ -223,7 +214,8 @@ def _apply_weight(place: str, fields: Data, message: Message, notes: Notes) -> N
     for name, mark in marks.items():
         if parse_boolean_label(mark) is None:
             raise DataError(f"{place}: {name} is {mark!r}, but only the weights 0 and 1 are supported")
-    if message["role"] == "assistant" and not all(map(parse_boolean_label, marks.values())):
+    is_excluded = fields.get("counts") is False or not all(map(parse_boolean_label, marks.values()))
+    if message["role"] == "assistant" and is_excluded:
         message["counts"] = False
     elif message["role"] != "assistant" and any(map(parse_boolean_label, marks.values())):
         notes["weight 1 ignored on a turn that is not the assistant's"] += 1
@@ -276,16 +268,12 @@ def _parse_tool_call(place: str, call: Any) -> dict[str, Any]:
     return {**identifier, "type": "function", "function": {"name": function["name"], "arguments": dict(arguments)}}
 
 
-def attach_template_arguments(record: Record, row: Row) -> Record:
-    """Store the row's `chat_template_kwargs` in the first turn of the record's prompt."""
-    arguments = _parse_json(f"{row.place}: chat_template_kwargs", row.data["chat_template_kwargs"])
+def read_template_arguments(row: Row) -> dict[str, Any]:
+    """Return the row's `chat_template_kwargs`."""
+    arguments = _parse_json(f"{row.place}: chat_template_kwargs", row.data.get("chat_template_kwargs") or {})
     if not isinstance(arguments, Mapping):
         raise build_type_error(row, "chat_template_kwargs", 'an object such as {"enable_thinking": false}', arguments)
-    arguments = {name: value for name, value in arguments.items() if value is not None}
-    if isinstance(record, Text) or not record.prompt or not arguments:
-        return record
-    first_turn, *others = as_turns(record.prompt)
-    return replace(record, prompt=({**first_turn, "chat_template_kwargs": arguments}, *others))
+    return {name: value for name, value in arguments.items() if value is not None}
 
 
 def read_tools(row: Row) -> Tools:

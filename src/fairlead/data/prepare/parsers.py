@@ -69,10 +69,11 @@ def parse_pair(row: Row, file: Path, options: SetOptions, notes: Counter[str]) -
     margin = {} if record.margin is None else {"margin": record.margin}
     if margin and isinstance(options, PairOptions) and margin["margin"] < options.min_margin:
         return Dropped("margin below min_margin")
+    prompt = {"prompt": record.prompt} | ({"tools": list(record.tools)} if record.tools else {})
     return [
-        ("preference", {"prompt": record.prompt, "chosen": record.chosen, "rejected": record.rejected, **margin}),
-        ("sft", {"prompt": record.prompt, "response": record.chosen}),
-        ("prompts", {"prompt": record.prompt}),
+        ("preference", {**prompt, "chosen": record.chosen, "rejected": record.rejected, **margin}),
+        ("sft", {**prompt, "response": record.chosen}),
+        ("prompts", prompt),
     ]
 
 
