@@ -79,9 +79,22 @@ def test_a_recipe_does_not_name_a_reward_that_python_replaced(base):
     assert yaml.safe_load((result.path / "recipe.yaml").read_text())["grpo"]["reward"] is None
 
 
-def test_training_arguments_and_rendered_prompts_are_refused(base):
+def test_training_arguments_are_refused(base):
     with pytest.raises(fairlead.FairleadError, match=r"fairlead\.trl"):
         fairlead.train("sft", TrainingArguments("out"), model=base, data=CHATS)
-    prompt = AutoTokenizer.from_pretrained(base).apply_chat_template(CHATS[0]["prompt"], tokenize=False)
-    with pytest.raises(fairlead.FairleadError, match="already in the chat template"):
-        fairlead.train("sft", SETTINGS, model=base, data=[{"prompt": prompt, "response": "Yes."}])
+
+
+def test_rendered_prompts_train_like_their_messages_and_keep_the_chat_template(base):
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    turns = CHATS[0]["prompt"]
+    rendered = [{"prompt": tokenizer.apply_chat_template(turns, tokenize=False), "response": "Yes."}]
+
+    runs = [
+        fairlead.train("sft", SETTINGS | {"run.name": name}, model=base, data=rows)
+        for name, rows in (("rendered", rendered), ("messages", [{"prompt": turns, "response": "Yes."}]))
+    ]
+
+    assert len({next((run.path / "model").glob("*.safetensors")).read_bytes() for run in runs}) == 1
+    assert AutoTokenizer.from_pretrained(runs[0].path / "model").chat_template == tokenizer.chat_template
+    with pytest.raises(fairlead.FairleadError, match="would replace the chat template"):
+        fairlead.train("sft", SETTINGS | {"data.template": "plain"}, model=base, data=rendered)

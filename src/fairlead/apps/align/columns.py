@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
 from typing import Any
 
 from fairlead.apps.align.answers import AnswerColumn
+from fairlead.apps.align.request import Request
 from fairlead.config import Recipe
-from fairlead.data.columns.example import NUM_TRIED_RECORDS, describe_example
+from fairlead.data.columns.example import NUM_TRIED_RECORDS, find_example
 from fairlead.data.columns.usage import FOR_REWARD, UNUSED, ColumnUse
 from fairlead.data.columns.wording import describe_columns, describe_doubts, suggest_mappings
 from fairlead.data.formats import RecordType, to_snake_case
@@ -72,12 +71,21 @@ def _check_rule(answers: AnswerColumn, uses: Sequence[ColumnUse]) -> tuple[list[
     return [ColumnUse(use.name, SOLUTION_ROLE) if use.doubt and use.name in solutions else use for use in uses], notes
 
 
-def show_example(recipe: Recipe, records: Sequence[Any]) -> list[str]:
-    """This loads the tokenizer."""
+def show_example(request: Request, recipe: Recipe, records: Sequence[Any]) -> list[str]:
+    """Return the plan's note with one rendered row. Raises DataError if no row fits. This loads the tokenizer."""
     from fairlead.apps.inspection.tokenizer import load_renderer
 
-    first_records = list(islice(records, NUM_TRIED_RECORDS))
-    with suppress(FairleadError):  # The first stage reports what is wrong with the template.
-        if example := describe_example(load_renderer(recipe, first_records), first_records):
-            return [f"The model sees a row as {example}."]
-    return []
+    stage_settings = {name for settings in request.by_stage.values() for name in settings}
+    is_limit_final = "data.max_length" in request.shared and "data.max_length" not in stage_settings
+
+    try:
+        # The first rows nearly always have an example, and deriving the length limit from all of them is slower.
+        renderer, restored = load_renderer(recipe, records[:NUM_TRIED_RECORDS], derives_length=not is_limit_final)
+        example, counts = find_example(renderer, restored)
+        if example is None:
+            renderer, restored = load_renderer(recipe, records, derives_length=not is_limit_final)
+            example, counts = find_example(renderer, restored)
+    except FairleadError:  # The first stage reports what is wrong with the template, with the place of the row.
+        return []
+    renderer.refuse_none([example] if example else [], counts)
+    return [f"The model sees a row as {example}."]

@@ -69,7 +69,7 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     # The model comes last, because reading its tokenizer needs the slow import of transformers.
     is_ladder = request.method is None and method != "sft" and reward is None
     first_stages, model_notes = _plan_sft(request, survey, method, record, is_ladder=is_ladder)
-    model_notes += show_example(recipe, split.training)
+    model_notes += show_example(request, recipe, split.training)
     stages = first_stages + stages
     if is_ladder:
         stages = size_ladder(request, stages, split.training)

@@ -51,7 +51,8 @@ def inspect_records(
     if model.path or model.scratch or model.tokenizer:
         from fairlead.apps.inspection.tokenizer import load_renderer
 
-        renderer = load_renderer(recipe, records, derives_length=derives_length)
+        renderer, restored = load_renderer(recipe, records, derives_length=derives_length)
+        records = list(restored)
     measures = measure(
         records,
         renderer,

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any
 
+from fairlead.data.rendering.branches import list_rows
+from fairlead.data.rendering.trees import LengthCounts
 from fairlead.errors import FairleadError
 from fairlead.types import Prompt
 
@@ -19,19 +21,32 @@ END_CHARACTERS = 120
 
 
 def describe_example(renderer: Renderer, records: Sequence[Any]) -> str | None:
-    """Return the decoded tokens of the first record that is short enough to train on."""
-    for record in islice(records, NUM_TRIED_RECORDS):
-        with suppress(FairleadError):  # Rendering all records reports that, with the place of the row.
-            if parts := _render(renderer, record):
-                first, *responses = [_shorten(_decode(renderer, ids)) for ids in parts if ids]
-                return f"{first}, followed by {' or '.join(responses)}" if responses else first
+    """Return the decoded tokens of one of the first records, if it is short enough to train on."""
+    with suppress(FairleadError):  # Rendering all records reports that, with the place of the row.
+        return find_example(renderer, islice(records, NUM_TRIED_RECORDS))[0]
     return None
 
 
-def _render(renderer: Renderer, record: Any) -> list[Sequence[int]]:
+def find_example(renderer: Renderer, records: Iterable[Any]) -> tuple[str | None, LengthCounts]:
+    """Return the decoded tokens of the first record that fits, and why those before it are dropped."""
+    counts = LengthCounts()
+    for record in records:
+        if parts := _render(renderer, record, counts):
+            first, *responses = [_shorten(_decode(renderer, ids)) for ids in parts if ids]
+            return f"{first}, followed by {' or '.join(responses)}" if responses else first, counts
+    return None, counts
+
+
+def _render(renderer: Renderer, record: Any, counts: LengthCounts) -> list[Sequence[int]]:
     if isinstance(record, Prompt):
-        return [ids for _, ids in renderer.prompts([record])[0]]
-    return [ids for tree in renderer.limited([record])[0] for ids in (tree.prompt, *tree.responses[:2])]
+        return [ids for ids in renderer.prompt_ids([record]) if renderer.check_prompt_length(ids, counts)]
+    trees, _, own_counts = renderer.limited([record])
+    counts.add(own_counts)
+    parts: list[Sequence[int]] = []
+    for tree in trees[-1:]:
+        responses = list(zip(tree.responses, tree.inserts, strict=True))[:2]
+        parts = [tree.prompt, *(list_rows(*response)[-1].ids for response in responses)]
+    return parts
 
 
 def _decode(renderer: Renderer, ids: Sequence[int]) -> str:

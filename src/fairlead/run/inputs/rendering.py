@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
 from fairlead.config.schema import SYSTEM_PROMPT_KEY
+from fairlead.data.cache import find_data_cache
+from fairlead.data.mapped import MappedStore
 from fairlead.data.rendering.jinja import find_template_arguments, with_system_prompt
 from fairlead.data.rendering.render import Renderer
+from fairlead.data.rendering.rendered import RenderedPrompts
 from fairlead.data.rendering.templates import TEMPLATES
 from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import clip
-from fairlead.errors import ConfigError, DataError
+from fairlead.errors import ConfigError
 from fairlead.images.markers import MARKER
 from fairlead.images.processor import SIZE_KEY
 from fairlead.types import PAIR_TEMPLATE, Record, Text
@@ -130,23 +133,20 @@ def warn_of_unread_arguments(renderer: Renderer, records: Sequence[Record]) -> I
         yield f"warning: the rows' chat_template_kwargs have {', '.join(unread)}, which the template does not read"
 
 
-def refuse_rendered_prompts(renderer: Renderer, records: Sequence[Record]) -> None:
-    """Raise DataError for a prompt that `apply_chat_template` has rendered, because it would be wrapped again."""
-    if renderer.template != "chat" or isinstance(records[0], Text):
-        return
-    try:
-        before, _, after = (part.strip() for part in renderer.prompt_text("\ue000").partition("\ue000"))
-    except DataError:  # The template needs more than a user's turn.
-        return
-    if not before or not after:
-        return
-    # A default system message, and the token that ends it, may precede the header.
-    user_header = before.splitlines()[-1].rpartition(after.split()[0])[2] or before
-    turn_end = after.splitlines()[0]
-    for record in islice(records, 1000):
-        prompt = getattr(record, "prompt", None)
-        if isinstance(prompt, str) and turn_end in prompt.partition(user_header)[2]:
-            raise DataError(
-                f"this prompt is already in the chat template, which would be applied again: {clip(prompt)}",
-                hint="pass the messages without apply_chat_template, or set data.template=plain to keep the texts",
-            )
+def restore_rendered_prompts(
+    recipe: Recipe, tokenizer: PreTrainedTokenizerBase, records: Sequence[Any]
+) -> Sequence[Any]:
+    """Return the records with messages in place of prompts that are already in the tokenizer's chat template."""
+    if not getattr(tokenizer, "chat_template", None):
+        return records
+    prompts = RenderedPrompts(tokenizer)
+    rendered = next(filter(prompts.is_rendered, islice(records, 1000)), None)
+    if rendered is None:
+        return records
+    if recipe.data.template == "plain":
+        raise ConfigError(
+            "data.template=plain would replace the chat template of the saved model, although the prompts are in "
+            f"that template: {clip(rendered.prompt)}",
+            hint="set data.template=auto, which reads such prompts without applying the template a second time",
+        )
+    return MappedStore[Any](find_data_cache(recipe.data.cache)).collect(map(prompts.restore, records))

@@ -41,7 +41,7 @@ from fairlead.run.inputs.rendering import (
     choose_template,
     describe_template,
     find_shared_system_prompt,
-    refuse_rendered_prompts,
+    restore_rendered_prompts,
     set_system_prompt,
     warn_of_unread_arguments,
 )
@@ -211,6 +211,8 @@ def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
         )
         role = setup.get_trained_role(recipe)
         tokenizer, trained_template = load_run_tokenizer(recipe, inputs, iter_tokenizer_texts(records), role)
+        if not (inputs.splits or inputs.is_trl_script or manifest.get("template") == "plain"):
+            records, heldout = (restore_rendered_prompts(recipe, tokenizer, each) for each in (records, heldout))
     chooses_length = setup.is_length_automatic and "data.max_length" not in recipe.auto
 
     first_image = next((count.first_image for count in counts.values() if count.first_image), "")
@@ -266,10 +268,8 @@ def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, record
         setup.say(messages.WarningText(line))
     if setup.inputs.splits or has_agent(recipe, setup.inputs):
         return
-    if not setup.manifest:
-        refuse_rendered_prompts(renderer, records)
-        if example := describe_example(renderer, records):
-            setup.say(messages.RoutineText(f"the model sees a row as {example}"))
+    if not setup.manifest and (example := describe_example(renderer, records)):
+        setup.say(messages.RoutineText(f"the model sees a row as {example}"))
     if setup.algorithm.record(recipe.settings) is not Prompt:
         check_trainable(renderer, records)
 
