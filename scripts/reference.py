@@ -279,8 +279,9 @@ def _convert_docstring(docstring: str) -> Iterator[str]:
 
 EXTENSION_API = {
     "fairlead.types": (
-        "Text Demonstration Preference Ranking Labelled Prompt TokenBatch PreferenceBatch RankingBatch LabelledBatch "
-        "RolloutBatch Pass Term LossFn Outputs Metrics Mean Source Inputs RoundSizes Rollout Scores Reward"
+        "Text Demonstration Preference Ranking Labelled Prompt Response list_turns TokenBatch PreferenceBatch "
+        "RankingBatch LabelledBatch RolloutBatch Pass Term LossFn Outputs Metrics Mean Source Inputs RoundSizes "
+        "Rollout Scores Reward"
     ),
     "fairlead.config": "Section",
     "fairlead.algorithms.shared.context": "RunContext",
