@@ -10,6 +10,11 @@ _GUARD = "\x01"
 
 TOKENIZER_BATCH_SIZE = 4096
 """The number of texts per tokenizer call. It is limited because an encoding is much larger than its ids."""
+MAX_CALL_CHARACTERS = 1 << 22
+MAX_TEXT_CHARACTERS = 1 << 18
+"""A tokenizer needs about 250 bytes per character of the text that it works on, so a longer one is split."""
+_OVERLAP = 256
+"""The number of characters around a split that are tokenised to see whether a token spans it."""
 
 
 class PieceTokenizer:
@@ -54,12 +59,48 @@ class PieceTokenizer:
 def encode_texts(tokenizer: Any, texts: Sequence[str]) -> list[list[int]]:
     """Return the token ids of each text, without adding special tokens."""
     ids: list[list[int]] = []
-    for start in range(0, len(texts), TOKENIZER_BATCH_SIZE):
-        ids += tokenizer(
-            list(texts[start : start + TOKENIZER_BATCH_SIZE]),
-            add_special_tokens=False,
-            return_attention_mask=False,
-            return_token_type_ids=False,
-            verbose=False,
-        ).input_ids
+    batch: list[str] = []
+    size = 0
+    for text in texts:
+        is_long = len(text) > MAX_TEXT_CHARACTERS
+        if is_long or len(batch) == TOKENIZER_BATCH_SIZE or size > MAX_CALL_CHARACTERS:
+            ids += _encode_batch(tokenizer, batch)
+            batch, size = [], 0
+        if is_long:
+            ids.append(_encode_long_text(tokenizer, text))
+        else:
+            batch.append(text)
+            size += len(text)
+    return ids + _encode_batch(tokenizer, batch)
+
+
+def _encode_batch(tokenizer: Any, texts: list[str]) -> list[list[int]]:
+    options = dict.fromkeys(("add_special_tokens", "return_attention_mask", "return_token_type_ids", "verbose"), False)
+    return tokenizer(texts, **options).input_ids if texts else []
+
+
+def _encode_long_text(tokenizer: Any, text: str) -> list[int]:
+    """Tokenise a text in parts. Each is preceded by the end of the one before, whose tokens are then removed."""
+    ids: list[int] = []
+    shared: dict[int, int] = {}  # Without this, each occurrence of a token would be an object of its own.
+    start = 0
+    while start < len(text):
+        stop = _find_split(tokenizer, text, start + MAX_TEXT_CHARACTERS)
+        context = text[max(0, start - _OVERLAP) : start]
+        context_ids, part = _encode_batch(tokenizer, [context, context + text[start:stop]])
+        ids += (shared.setdefault(token, token) for token in part[len(context_ids) :])
+        start = stop
     return ids
+
+
+def _find_split(tokenizer: Any, text: str, limit: int) -> int:
+    """Return a position near ``limit`` at which a word begins, or else a token."""
+    if limit >= len(text):
+        return len(text)
+    positions = range(limit, limit - _OVERLAP, -1)
+    for position in sorted(positions, key=lambda each: not (text[each].isspace() and text[each - 1].isalnum())):
+        before = text[position - _OVERLAP : position]
+        alone, joined = _encode_batch(tokenizer, [before, before + text[position : position + _OVERLAP]])
+        if joined[: len(alone)] == alone:
+            return position
+    return limit
