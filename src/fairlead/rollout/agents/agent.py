@@ -21,7 +21,7 @@ from fairlead.rollout.settings import AGENT_CONCURRENCY, AGENT_HOST, AGENT_TIMEO
 from fairlead.types import Sampling
 from fairlead.utils import messages, system
 from fairlead.utils.imports import load_callable
-from fairlead.utils.threads import start_thread
+from fairlead.utils.threads import abandon_workers_at_exit, start_thread
 
 FILES_PER_EPISODE = 8
 """Both ends of an episode's connection are in this process, and its agent may open more."""
@@ -90,6 +90,7 @@ class Agent:
             abandoned.add_done_callback(lambda _: task.cancel())
             return task.result()
 
+        abandon_workers_at_exit()
         return start_thread(run)
 
     def report_crash(self, error: BaseException, place: str) -> None:
