@@ -95,6 +95,15 @@ def test_a_run_result_and_a_folder_of_gguf_files_can_be_pushed(hub, folder, tmp_
     assert hub.uploads == [folder, tmp_path / "exports"]
 
 
+@pytest.mark.parametrize("is_exported", [False, True])
+def test_a_system_prompt_from_the_data_is_announced(hub, folder, tmp_path, capsys, is_exported):
+    (folder / "tokenizer_config.json").write_text(json.dumps({"fairlead_system_prompt": "You work for Harbour Post."}))
+    (tmp_path / "exports").mkdir()
+    (tmp_path / "exports" / "export.json").write_text(json.dumps({"model": str(folder)}))
+    push(tmp_path / "exports" if is_exported else folder, "owner/name")
+    assert "Harbour Post" in capsys.readouterr().err
+
+
 def test_each_failure_comes_with_a_hint(hub, folder, monkeypatch):
     def fail():
         with pytest.raises(RunError) as caught:

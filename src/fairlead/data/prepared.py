@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import shutil
 from pathlib import Path
 
 from fairlead.data.cache import cache_folder
 from fairlead.data.prepare import KINDS, MANIFEST, Kind, check_options, prepare
 from fairlead.data.sources.hub import HubId, could_be_hub_id, get_access_hint
-from fairlead.errors import DataError
+from fairlead.errors import ConfigError, DataError
 from fairlead.utils import messages
 from fairlead.utils.files import acquire
 
@@ -31,7 +32,11 @@ def prepare_in_cache(kind: str, path: str) -> str:
         out.parent.mkdir(parents=True, exist_ok=True)
         with out.with_suffix(".lock").open("a+", encoding="utf-8") as lock_file:
             acquire(lock_file, wait=True)  # All ranks of a run, and all trials of a sweep, get here at once.
-            prepare(kind, source, out)
+            try:
+                prepare(kind, source, out)
+            except ConfigError:  # A file in the cache is damaged. Nobody's edits are there to keep.
+                shutil.rmtree(out)
+                prepare(kind, source, out)
     except OSError as error:
         raise DataError(f"{path} cannot be converted into {out}: {error.strerror or error}", manual_hint) from error
     except DataError as error:

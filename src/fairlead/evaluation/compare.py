@@ -46,7 +46,7 @@ from fairlead.run.arguments import Location
 from fairlead.types import Sampling
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device
-from fairlead.utils.files import atomic_write
+from fairlead.utils.files import atomic_write, is_own_page, refuse_overwrite
 
 SCORE = "reward"
 
@@ -134,6 +134,8 @@ def compare(
     judge = create_judge(judge, judge_model, judge_prompt)
     runs = _open_policies(list_paths(models))
     folder = Path(out) if out is not None else RESULTS_FOLDER.parent / "compared"
+    refuse_overwrite(folder / "comparison.json", is_own=lambda _: (folder / "answers").is_dir())
+    refuse_overwrite(folder / "comparison.html", is_own=is_own_page)
     plan = EvaluationPlan(
         prompts=load_prompts(prompts, runs, max_new_tokens, num_prompts, {}),
         pairs=[],

@@ -136,7 +136,7 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
 
     Under torchrun or accelerate, this process takes part as one rank.
     """
-    messages.hide_in_log_files(resolved.as_dict())
+    messages.hide_in_logs(resolved.as_dict())
     require_packages(resolved.recipe)
     fetch_config(resolved.recipe.model.path)
     inputs = given or PythonInputs()

@@ -1,4 +1,4 @@
-"""Keeps the credentials in a recipe out of reports, trackers and logs: header values, and keys or passwords in URLs."""
+"""Keeps the credentials in a recipe out of reports, trackers and logs: header values, keys and passwords."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ MASK = "***"
 MIN_LENGTH = 6
 """A shorter value, such as the 1 of `?version=1`, also occurs by chance, so it is hidden only in its own setting."""
 
-_URL = re.compile(r"https?://[^\s'\"<>]+")
+_SECRET_NAME = re.compile(r"(?:\w+_)?(?:api_?key|secret(?:_key)?|password|(?:access|api|auth|hf)_token)|token", re.I)
+"""The names of a reward function's arguments that are credentials."""
+_URL = re.compile(r"\b[a-z][a-z0-9+]{0,30}://[^\s'\"<>]+")
 _IN_URL = re.compile(r"(?<=://)[^/?#]+(?=@)|(?<==)[^&#]+")
 
 
@@ -22,13 +24,16 @@ def mask_urls(text: str) -> str:
 def mask_settings(settings: Any) -> Any:
     """Return a copy of nested settings without credentials."""
     if isinstance(settings, Mapping):
-        return {
-            key: dict.fromkeys(value, MASK) if _is_headers(key, value) else mask_settings(value)
-            for key, value in settings.items()
-        }
+        return {key: _mask_setting(key, value) for key, value in settings.items()}
     if isinstance(settings, list | tuple):
         return [mask_settings(each) for each in settings]
     return mask_urls(settings) if isinstance(settings, str) else settings
+
+
+def _mask_setting(key: object, value: Any) -> Any:
+    if _is_headers(key, value):
+        return dict.fromkeys(value, MASK)
+    return MASK if _is_secret(key, value) else mask_settings(value)
 
 
 def find_credentials(settings: Any) -> set[str]:
@@ -46,12 +51,18 @@ def _is_headers(key: object, value: object) -> bool:
     return key == "headers" and isinstance(value, Mapping)
 
 
+def _is_secret(key: object, value: object) -> bool:
+    return isinstance(value, str) and _SECRET_NAME.fullmatch(str(key)) is not None
+
+
 def _iter_credentials(settings: Any) -> Iterator[str]:
     if isinstance(settings, Mapping):
         for key, value in settings.items():
             if _is_headers(key, value):
                 # A server may quote the token without the word "Bearer".
                 yield from (part for each in map(str, value.values()) for part in (each, each.rpartition(" ")[2]))
+            elif _is_secret(key, value):
+                yield value
             else:
                 yield from _iter_credentials(value)
     elif isinstance(settings, list | tuple):

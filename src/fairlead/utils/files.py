@@ -16,9 +16,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path, PureWindowsPath
 from typing import IO
 
-from fairlead.errors import ConfigError
+from fairlead.errors import ConfigError, FairleadError, RunError, describe_error
 from fairlead.utils import messages, system
 
+NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP)
 """The error numbers with which a file system reports that it has no locks."""
 MIN_REMEMBERED_BYTES = 1 << 26
@@ -27,14 +28,33 @@ SETTLING_SECONDS = 2.0
 """A file system may give two changes within this time the same timestamp."""
 
 
-def refuse_overwrite(path: Path, option: str = "--out", *, is_own: Callable[[bytes], bool] | None = None) -> None:
-    """Raise ConfigError if a command's output exists, unless ``is_own`` recognises content that it may replace."""
-    if path.exists() and not (is_own is not None and path.is_file() and is_own(path.read_bytes())):
-        raise ConfigError(f"{path} already exists", hint=f"choose a different {option}, or remove the file")
+def refuse_overwrite(path: Path, option: str = "--out", *, is_own: Callable[[Path], bool] | None = None) -> None:
+    """Raise ConfigError if a command's output exists, unless ``is_own`` recognises a file that it may replace."""
+    if path.exists() and not (is_own is not None and path.is_file() and is_own(path)):
+        problem = "already exists" if is_own is None else "already exists, and is not as this command writes it"
+        raise ConfigError(f"{path} {problem}", hint=f"choose a different {option}, or remove the file")
 
 
-def is_own_page(content: bytes) -> bool:
-    return re.search(rb"<title>[^<]*fairlead", content, re.IGNORECASE) is not None
+def is_own_page(path: Path) -> bool:
+    return re.search(rb"<title>[^<]*fairlead", path.read_bytes(), re.IGNORECASE) is not None
+
+
+@contextmanager
+def explain_full_disk() -> Iterator[None]:
+    """Raise RunError if a write in the block fails for lack of space, in whichever library that happens."""
+    try:
+        yield
+    except FairleadError:
+        raise
+    except Exception as error:
+        # safetensors and pyarrow have their own exceptions, which quote the system's message.
+        reasons = [os.strerror(code) for code in NO_SPACE]
+        if not any(reason in str(each) for reason in reasons for each in (error, error.__context__)):
+            raise
+        raise RunError(
+            f"a file cannot be written: {describe_error(error)}",
+            hint="the disk is full: free some space, and run the same command again",
+        ) from error
 
 
 @contextmanager

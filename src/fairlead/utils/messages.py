@@ -107,7 +107,7 @@ def log(text: str) -> None:
         shown.add(text)
         text = DetailText(text) if is_repeated or isinstance(text, RoutineText) else text
     levels: dict[type, int] = {WarningText: logging.WARNING, DetailText: logging.DEBUG}
-    get_logger().log(levels.get(type(text), logging.INFO), text)
+    get_logger().log(levels.get(type(text), logging.INFO), hide_secrets(text))
 
 
 def warn(text: str, *args: object) -> None:
@@ -115,16 +115,20 @@ def warn(text: str, *args: object) -> None:
     log(WarningText(text % args if args else text))
 
 
-def hide_in_log_files(settings: object) -> None:
-    """Keep the credentials in a recipe out of all log files from now on. Users attach those to bug reports."""
+def hide_in_logs(settings: object) -> None:
+    """Keep the credentials in a recipe out of all messages from now on. A batch job's console is a log file too."""
     _credentials.update(find_credentials(settings))
+
+
+def hide_secrets(text: str) -> str:
+    return hide_credentials(text, _credentials)
 
 
 def record(text: str) -> None:
     """Append a message to the active log files without showing it. A file that cannot be written is skipped."""
     for path in _log_files:
         with suppress(OSError), path.open("a", encoding="utf-8", errors="backslashreplace") as file:
-            file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')}  {hide_credentials(text, _credentials)}\n")
+            file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')}  {hide_secrets(text)}\n")
 
 
 @contextmanager

@@ -22,7 +22,8 @@ from tests.data.prepare.raw import (
     write_hh_file,
 )
 
-from fairlead.data.prepare import KINDS, MANIFEST, Kind, PublishedSource, prepare
+from fairlead.data.prepare import KINDS, Kind, PublishedSource, prepare
+from fairlead.data.prepared import prepare_in_cache
 from fairlead.data.sources import atomic_write, write_jsonl
 from fairlead.errors import ConfigError, DataError
 
@@ -64,22 +65,18 @@ def test_a_second_call_does_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.sample("input")
-@pytest.mark.parametrize("change", ["seed", "option", "input", "output", "missing", "manifest"])
-def test_any_change_to_inputs_options_or_outputs_prepares_the_data_again(tmp_path: Path, change: str) -> None:
+@pytest.mark.parametrize("change", ["seed", "option", "input", "missing"])
+def test_a_change_to_inputs_or_options_or_a_missing_output_prepares_the_data_again(tmp_path: Path, change: str) -> None:
     path, out = write_hh_conversations(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
     prepare("hh-rlhf", path, out)
     before = read_folder_bytes(out)
     if change == "input":
         write_hh_file(path, (format_hh_prompt("Hi"), "Hello", "Go"))
-    elif change == "output":
-        (out / "sft.jsonl").write_text("{}")
     elif change == "missing":
         (out / "sft.jsonl").unlink()
-    elif change == "manifest":
-        (out / MANIFEST).write_text("[1")
     options: dict[str, Any] = {"seed": {"seed": 1}, "option": {"heldout": 0.3}}.get(change, {})
     prepare("hh-rlhf", path, out, **options)
-    assert (read_folder_bytes(out) == before) == (change in ("output", "missing", "manifest"))
+    assert (read_folder_bytes(out) == before) == (change == "missing")
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["hh.jsonl.gz", "out"]
 
 
@@ -281,6 +278,31 @@ def test_extra_text_is_appended_to_a_parquet_output_and_other_columns_are_kept(
         "author": [1, 2, None],
     }
     assert manifest["outputs"]["pretrain.parquet"]["rows"] == 3
+
+
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_a_file_that_the_user_has_edited_or_written_is_not_replaced(tmp_path: Path, has_manifest: bool) -> None:
+    path, out = write_hh_conversations(tmp_path / "hh.jsonl.gz"), tmp_path / "out"
+    if has_manifest:
+        prepare("hh-rlhf", path, out)
+    out.mkdir(exist_ok=True)
+    (out / "sft.jsonl").write_text('{"prompt": "Mine?", "response": "Yes."}')
+    before = read_folder_bytes(out)
+
+    with pytest.raises(ConfigError, match=r"sft\.jsonl already exists, and is not as this command writes it"):
+        prepare("hh-rlhf", path, out)
+
+    assert read_folder_bytes(out) == before
+
+
+def test_a_damaged_conversion_in_the_cache_is_rebuilt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    path = str(write_hh_conversations(tmp_path / "hh.jsonl.gz"))
+    out = Path(prepare_in_cache("hh-rlhf", path))
+    before = read_folder_bytes(out)
+    (out / "sft.jsonl").write_text("{")
+
+    assert read_folder_bytes(Path(prepare_in_cache("hh-rlhf", path))) == before
 
 
 def test_a_folder_with_other_files_is_not_touched(tmp_path: Path) -> None:

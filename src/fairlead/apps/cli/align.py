@@ -44,7 +44,7 @@ def align(
     plan = plan_alignment(dict(map(parse_override, settings or [])))
     if save_plan is not None:
         text = yaml.safe_dump(plan, sort_keys=False, allow_unicode=True)
-        refuse_overwrite(save_plan, "--save-plan", is_own=lambda content: content == text.encode())
+        refuse_overwrite(save_plan, "--save-plan", is_own=lambda path: path.read_bytes() == text.encode())
         RunDirectory(save_plan.parent).write_text(save_plan.name, text)
     if dry_run:
         text = messages.wrap(format_plan(plan, in_full=True), sys.stdout)

@@ -37,7 +37,8 @@ from fairlead.apps.cli.trained import chat, compare, export, merge, push, serve,
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.run.start import import_trainer
 from fairlead.utils import messages, system
-from fairlead.utils.files import is_own_page, refuse_overwrite
+from fairlead.utils.credentials import mask_urls
+from fairlead.utils.files import explain_full_disk, is_own_page, refuse_overwrite
 
 if TYPE_CHECKING:
     from fairlead.run.train import RunResult
@@ -456,10 +457,11 @@ def main() -> None:
     try:
         _refuse_ranks()
         _refuse_dashes()
-        app()
+        with explain_full_disk():
+            app()
     except FairleadError as error:
         prefix = f"rank {get_rank()}: " if get_rank() else ""
-        print(messages.wrap(f"{prefix}error: {error}", sys.stderr), file=sys.stderr)
+        print(messages.wrap(messages.hide_secrets(mask_urls(f"{prefix}error: {error}")), sys.stderr), file=sys.stderr)
         raise SystemExit(error.exit_code) from None
     except KeyboardInterrupt:
         print("error: interrupted; run the same command to resume from the last checkpoint", file=sys.stderr)

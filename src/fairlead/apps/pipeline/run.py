@@ -238,7 +238,8 @@ class _Execution:
         self._withdraw_summary()
         self.data.hold(task)
         resumes = bool(old_marker) and not old_marker.get("output") and can_resume(task, has_same_inputs=unchanged)
-        if not resumes and (kept := _discard(stage, is_owned=bool(old_marker) and not stage.folder.is_symlink())):
+        is_owned = bool(old_marker) and not stage.folder.is_symlink()
+        if not resumes and (kept := _discard(stage, is_owned=is_owned, written=old_marker.get("output"))):
             log(f"the earlier run is kept in {kept}")
 
         partial_results = [*run.path.glob("**/checkpoints/step-*"), *run.path.parent.glob(f".{stage.result.name}.*/")]
@@ -358,10 +359,11 @@ def _read_result(stage: PipelineStage) -> dict[str, Any]:
     return read_json(stage.folder / "summary.json") | read_json(stage.folder / REVISED_FILE)
 
 
-def _discard(stage: PipelineStage, *, is_owned: bool) -> Path | None:
+def _discard(stage: PipelineStage, *, is_owned: bool, written: str | None) -> Path | None:
     """Remove an outdated stage's folder. It is renamed first, so a kill never leaves it partly deleted.
 
-    A stage with a model or a checkpoint is only moved, and its new place is returned.
+    A stage with a model or a checkpoint is only moved, and its new place is returned. So is one whose data were
+    edited, which no longer have the hash ``written``.
     """
     folder = stage.folder
     if not is_owned:
@@ -375,21 +377,24 @@ def _discard(stage: PipelineStage, *, is_owned: bool) -> Path | None:
         return None
 
     run = RunDirectory(folder)
-    is_trained = run.model.is_dir() or any(run.checkpoints.glob("step-*"))
+    is_edited = stage.verb in ("prepare", *WRITES_FILE) and bool(written) and hash_output(stage) not in (None, written)
+    is_kept = is_edited or run.model.is_dir() or any(run.checkpoints.glob("step-*"))
     trash = folder.with_name(f".{folder.name}.removing")
-    if is_trained:
+    if is_kept:
         places = (stage.home / REPLACED / f"{stage.name.replace('/', '-')}-{number}" for number in count(1))
         trash = next(place for place in places if not place.exists())
     try:
         trash.parent.mkdir(exist_ok=True)
-        if stage.verb in WRITES_FILE:
+        if stage.verb in WRITES_FILE and is_edited:
+            move(stage.result, folder / stage.result.name)
+        elif stage.verb in WRITES_FILE:
             stage.result.unlink(missing_ok=True)
         with RunDirectory(folder).lock():
             if not system.IS_WINDOWS:
                 folder.rename(trash)
         if system.IS_WINDOWS:  # It refuses to rename a folder while any process has the lock file open.
             move(folder, trash)
-        if is_trained:
+        if is_kept:
             return trash
         shutil.rmtree(trash)
         return None

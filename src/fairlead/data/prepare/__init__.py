@@ -69,8 +69,8 @@ def prepare(
     ``text`` adds plain text to the pretraining file. Nothing is done if ``out`` is already up to date, and an
     interrupted call is resumed. ``seed`` fixes all random choices, and ``say`` receives each progress message.
 
-    Raises ConfigError for an unknown data set or option, and DataError for an invalid path or row or if the output
-    cannot be written.
+    Raises ConfigError for an unknown data set or option, or if a file in ``out`` was edited. Raises DataError for an
+    invalid path or row, or if the output cannot be written.
     """
     settings = check_options(kind, options)
     dataset = KINDS[kind]
@@ -89,7 +89,7 @@ def prepare(
     if (manifest := read_finished_manifest(out, request, say)) is not None:
         remove_leftovers(out)
         return manifest
-    check_output_folder(out)
+    check_output_folder(out, say)
     with build_folder(out, request, say) as (work, done):
         counts = run_once(work / ".counts.json", lambda: _write_outputs(dataset, files, work, settings, seed, say))
         rows = count_output_rows(work)

@@ -15,7 +15,7 @@ from typing import Any, cast
 from fairlead.data.prepare.kind import OUTPUTS, Say
 from fairlead.data.sources import atomic_write, clip
 from fairlead.errors import DataError
-from fairlead.utils.files import InUse, lock
+from fairlead.utils.files import InUse, lock, refuse_overwrite
 
 MANIFEST = "manifest.json"
 SUFFIXES = (".jsonl", ".parquet")
@@ -37,11 +37,12 @@ def read_finished_manifest(out: Path, request: dict[str, Any], say: Say) -> dict
         return None
 
 
-def check_output_folder(out: Path) -> None:
-    """Raise DataError if replacing ``out`` would delete files that `prepare` did not create."""
+def check_output_folder(out: Path, say: Say) -> None:
+    """Raise an error if replacing ``out`` would delete files that `prepare` did not write, or edits to them."""
     if out.is_dir():
         foreign_files = sorted({entry.name for entry in out.iterdir()} - _FILES)
         if not foreign_files:
+            _refuse_edited_files(out, say)
             return
         problem = f"{out} contains other files: {', '.join(map(clip, foreign_files[:5]))}"
     elif not out.exists():
@@ -49,6 +50,19 @@ def check_output_folder(out: Path) -> None:
     else:
         problem = f"{out} is a file, not a folder"
     raise DataError(problem, "use a new output folder, or one that `fairlead prepare` created")
+
+
+def _refuse_edited_files(out: Path, say: Say) -> None:
+    manifest = _read_json(out / MANIFEST)
+    outputs: dict[str, Any] = manifest.get("outputs", {}) if isinstance(manifest, dict) else {}
+
+    def is_as_written(path: Path) -> bool:
+        if path.name == MANIFEST:
+            return bool(outputs)
+        return path.name in outputs and compute_digests(path, say)["sha256"] == outputs[path.name].get("sha256")
+
+    for path in sorted(out.iterdir()):
+        refuse_overwrite(path, is_own=is_as_written)
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from fairlead.config.files import parse_yaml
 from fairlead.results.diagnostics.outcome import Verdict
 from fairlead.results.diagnostics.wording import format_for_card
 from fairlead.results.tracking.upgrade import rename_settings
-from fairlead.utils.credentials import mask_urls
+from fairlead.utils.credentials import find_credentials, hide_credentials, mask_urls
 
 README = "README.md"
 _MAX_STAGES = 20
@@ -68,7 +68,10 @@ def write_card(
         _format_section("Licence", _describe_licence(base, [licence for _, licence in datasets])),
         _format_section("Software versions", _describe_versions({**manifest, **(merged or {})})),
     ]
-    (folder / README).write_text("\n".join(part for part in parts if part), "utf-8")
+
+    # The verdict may quote an error of the reward, or suggest a command with its settings.
+    text = hide_credentials("\n".join(part for part in parts if part), find_credentials(recipe))
+    (folder / README).write_text(text, "utf-8")
 
 
 def _read(run: Path | None, name: str) -> dict[str, Any]:

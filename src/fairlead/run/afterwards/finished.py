@@ -50,6 +50,7 @@ from fairlead.training.distributed import start
 from fairlead.training.optim import Optimizer
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device
+from fairlead.utils.files import explain_full_disk
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -156,8 +157,8 @@ def open_finished(
             raise RunError(error.message, hint=f"in Python, call {describe_follow_up(verb, directory)}") from error
 
         resolved, inputs = read_arguments(stored, {}, sources, reward, reward_tokenizer, (), episodes)
-        messages.hide_in_log_files(resolved.as_dict())
-        with _load(directory, resolved.recipe, inputs, has_new_metric="metric" in tests) as run:
+        messages.hide_in_logs(resolved.as_dict())
+        with explain_full_disk(), _load(directory, resolved.recipe, inputs, has_new_metric="metric" in tests) as run:
             yield run
 
 
