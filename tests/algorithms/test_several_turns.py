@@ -16,7 +16,6 @@ from fairlead.data.pack import preference_batch, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.types import Demonstration, Labelled, Preference, Prompt
 
-TOOLS = ({"type": "function", "function": {"name": "test"}},)
 CALL = {"role": "assistant", "content": "", "tool_calls": [{"function": {"name": "test", "arguments": {}}}]}
 LOOKS = (CALL, {"role": "tool", "content": "no power"}, {"role": "assistant", "content": "the fuse is loose"})
 ARGUES = (
@@ -113,7 +112,7 @@ def test_the_length_discount_counts_only_the_tokens_in_the_loss():
     ],
 )
 def test_each_offline_algorithm_learns_to_prefer_a_response_with_a_tool_call(algorithm, more, tmp_path):
-    rows = [{"prompt": f"lamp {n}?", "tools": TOOLS, "chosen": LOOKS, "rejected": ARGUES} for n in range(16)]
+    rows = [{"prompt": f"lamp {n}?", "chosen": LOOKS, "rejected": ARGUES} for n in range(16)]
     model = {"model.scratch": SCRATCH | {"context_length": 512}, "data.max_length": 512, "optim.learning_rate": 0.01}
     settings = build_run_settings(algorithm, tmp_path, **model | {"train.num_samples": 0, "train.steps": 6} | more)
 
