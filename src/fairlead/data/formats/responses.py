@@ -37,6 +37,9 @@ def split_responses(prompt: Conversation, sides: Sequence[Turns], row: Row | Non
         return Split(prompt, list(map(build_response, sides)))
 
     given = list(as_turns(prompt)) if prompt else []
+    if all(side[:-1] == given for side in sides):  # Most published pairs are like this, and need no search.
+        return Split(prompt, [build_response(side[-1:]) for side in sides])
+
     joined = [each for side in sides if (each := _join(given, side, row)) is not None]
     if len(joined) < len(sides):
         return Dropped(PROMPTS_DIFFER)
@@ -75,7 +78,7 @@ def _find_difference(conversations: Sequence[Turns]) -> int | None:
 
 
 def is_same_turn(first: Message, second: Message) -> bool:
-    return first == second or _identify(first) == _identify(second)
+    return first == second or (first["content"] == second["content"] and _identify(first) == _identify(second))
 
 
 def _identify(turn: Message) -> dict[str, Any]:

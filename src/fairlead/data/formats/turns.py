@@ -23,6 +23,7 @@ ROLES = {
     **dict.fromkeys(("tool", "function", "observation", "ipython", "tool_response"), "tool"),
 }
 """Maps the speaker names that data sets use to roles."""
+_PLAIN_ROLES = ("system", "user", "assistant")
 WEIGHT_FIELDS = ("loss_weight", "weight", "loss", "train")
 """Fields that mark whether a message is trained on, such as OpenAI's `weight`, ms-swift's `loss` and Axolotl's
 `train`.
@@ -38,10 +39,11 @@ def read_messages(row: Row, name: str, notes: Notes) -> list[Message]:
 
 def _parse_turns(row: Row, name: str, value: Any, notes: Notes) -> list[Message]:
     system = None
-    if isinstance(value, Mapping) and "messages" in value:  # As in LMFlow, or in a logged request.
-        value, system = value["messages"], value.get("system")
-    elif read_role(value):
-        value = [value]
+    if isinstance(value, Mapping):
+        if "messages" in value:  # As in LMFlow, or in a logged request.
+            value, system = value["messages"], value.get("system")
+        elif read_role(value):
+            value = [value]
     if not isinstance(value, list | tuple):
         raise build_type_error(row, name, "a list of messages", value)
     if system is not None and not isinstance(system, str):
@@ -72,7 +74,8 @@ def parse_response(row: Row, name: str, value: Any, notes: Notes) -> list[Messag
     """Return a response as messages. It may be text, JSON to learn, one message, or several."""
     if isinstance(value, str | int | float) and not isinstance(value, bool):
         return [Message(role="assistant", content=str(value))]
-    if is_structured_answer(value) and (name in _SINGLE_RESPONSES or not _wraps_text(value)):
+    has_roles = isinstance(value, list) and bool(value) and read_role(value[0]) is not None
+    if not has_roles and is_structured_answer(value) and (name in _SINGLE_RESPONSES or not _wraps_text(value)):
         notes[f"{name} written as JSON"] += 1
         return [Message(role="assistant", content=json.dumps(value, ensure_ascii=False, default=str))]
     if not isinstance(value, list | tuple | Mapping):
@@ -117,7 +120,9 @@ def read_role(item: Any) -> str | None:
 
 
 def _find_role(speaker: Any) -> str | None:
-    return ROLES.get(unicodedata.normalize("NFKC", speaker).strip().lower()) if isinstance(speaker, str) else None
+    if not isinstance(speaker, str):
+        return None
+    return ROLES.get(speaker) or ROLES.get(unicodedata.normalize("NFKC", speaker).strip().lower())
 
 
 def is_structured_answer(value: Any) -> bool:
@@ -148,6 +153,14 @@ def _can_join(before: Message, turn: Message) -> bool:
 
 
 def _parse_message(row: Row, name: str, item: Any, notes: Notes) -> Message:
+    if (
+        type(item) is dict
+        and len(item) == 2
+        and isinstance(item.get("content"), str)
+        and item.get("role") in _PLAIN_ROLES
+    ):
+        return Message(role=item["role"], content=item["content"])  # Nearly all messages are already in this form.
+
     place = f"{row.place}: {name}"
     fields: Data = item if isinstance(item, Mapping) else {}
     speaker = fields.get("role", fields.get("from"))
