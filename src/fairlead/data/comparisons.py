@@ -11,16 +11,19 @@ from typing import Any
 from fairlead.data.columns.sample import RowSample, has_content
 from fairlead.data.columns.usage import IGNORED, UNUSED, ColumnUse, account_for_columns
 from fairlead.data.formats import Notes, find_response_columns, to_snake_case
+from fairlead.data.formats.base import find_field
 from fairlead.data.formats.choices import CHOICE_PROMPTS, VERDICTS
-from fairlead.data.formats.demonstrations import read_conversation
-from fairlead.data.formats.turns import read_response_turns
+from fairlead.data.formats.prompts import assemble_prompt, read_question
+from fairlead.data.formats.responses import split_responses
+from fairlead.data.formats.turns import read_response_turns, read_tools
 from fairlead.data.label_audit import LabelAudit
 from fairlead.data.records import load_records
+from fairlead.data.rendering.templates import render_turns
 from fairlead.data.row_parser import normalise_row
 from fairlead.data.sources import Counts, Dropped, Row, read_source
 from fairlead.errors import DataError
 from fairlead.images.rows import insert_images, read_columns, require_images
-from fairlead.types import Conversation, Message, Preference, Ranking
+from fairlead.types import Preference, Ranking, Response, Tools, list_responses
 from fairlead.utils.label_parsing import parse_label
 
 Answer = Mapping[str, Any]
@@ -90,6 +93,12 @@ def build_answer(text: Any, finished: Any, **fields: Any) -> Answer:
     return {"text": str(text), **fields} | ({"finished": False} if parse_label(finished) is False else {})
 
 
+def _store_response(response: Response, tools: Tools, finished: Any = True) -> Answer:
+    """A person or a judge reads the `text`. If the response is more than that, it is kept for the labelled rows."""
+    fields = ({} if isinstance(response, str) else {"response": response}) | ({"tools": tools} if tools else {})
+    return build_answer(render_turns(response), finished, **fields)
+
+
 def _find_sides(names: Sequence[str]) -> list[str]:
     """Return the columns of the responses, such as `response_a`, `response_b` and `response_c`."""
     pairs = (find_response_columns((one, other)) for one in names for other in names if one != other)
@@ -109,7 +118,7 @@ def _read_unjudged(row: Row, sides: Sequence[str]) -> Comparison | Dropped:
             f"{row.place}: the row has no prompt; its fields are {', '.join(row.data)}",
             hint="name the prompt column `prompt`, and fill it in every row",
         )
-    return _add_prompt(row, [{"text": read_response_turns(row, side, Notes())[-1]["content"]} for side in present])
+    return _read_sides(row, present)
 
 
 def _read_sample(row: Row, model: str) -> Comparison | Dropped:
@@ -117,16 +126,34 @@ def _read_sample(row: Row, model: str) -> Comparison | Dropped:
     is_generated = "finished" in data  # A model can really respond with nothing.
     if data.get("response") is None or not (is_generated or has_content(data["response"])):
         return Dropped("empty response")
-    return _add_prompt(row, [build_answer(data["response"], data.get("finished"), model=data.get("model") or model)])
+
+    sample = _read_sides(row, ["response"], data.get("finished"))
+    if isinstance(sample, Dropped):
+        return sample
+    prompt, (answer,) = sample
+    return prompt, [{**answer, "model": data.get("model") or model}]
 
 
-def _add_prompt(row: Row, responses: Sequence[Answer]) -> Comparison | Dropped:
-    filled = {name: value for name, value in row.data.items() if has_content(value)}
+def _read_sides(row: Row, sides: Sequence[str], finished: Any = True) -> Comparison | Dropped:
+    """Return the whole prompt and the responses in the columns ``sides``."""
+    filled = {name: value for name, value in row.data.items() if has_content(value) or name in sides}
+    images = read_columns(row.data, row.place)
     if filled.keys().isdisjoint(CHOICE_PROMPTS.split("|")):
-        if not read_columns(row.data, row.place):
+        if not images:
             return Dropped("empty prompt")
         filled["prompt"] = ""  # The images are the whole prompt.
-    return _add_images(row, read_conversation(replace(row, data=filled), CHOICE_PROMPTS, Notes())), responses
+    row = replace(row, data=filled)
+
+    question = read_question(row, CHOICE_PROMPTS, Notes())
+    split = split_responses(question, [read_response_turns(row, side, Notes()) for side in sides], row)
+    if isinstance(split, Dropped):
+        return split
+
+    prompt = assemble_prompt(row, find_field(row.data, CHOICE_PROMPTS), split.prompt, Notes())
+    prompt = insert_images(prompt, images, row.place)
+    require_images(prompt, row.place)
+    answers = [_store_response(response, read_tools(row), finished) for response in split.responses]
+    return (prompt if isinstance(prompt, str) else list(prompt)), answers
 
 
 def _account_for_columns(rows: Sequence[Row], own: Sequence[str], columns: Mapping[str, str]) -> list[ColumnUse]:
@@ -148,12 +175,6 @@ def _account_for_columns(rows: Sequence[Row], own: Sequence[str], columns: Mappi
     return [replace(use, name=columns.get(use.name, use.name)) for use in uses]
 
 
-def _add_images(row: Row, prompt: Conversation) -> str | list[Message]:
-    prompt = insert_images(prompt, read_columns(row.data, row.place), row.place)
-    require_images(prompt, row.place)
-    return prompt if isinstance(prompt, str) else list(prompt)
-
-
 def _read_ranked(
     path: str, columns: Mapping[str, str] | None, ignoring: LabelAudit | None, counts: Counts
 ) -> Iterator[Comparison]:
@@ -168,7 +189,8 @@ def _read_ranked(
     counts.columns += own_counts.columns
 
     for record in records:
-        texts = [record.chosen, record.rejected] if isinstance(record, Preference) else record.responses
+        responses = list_responses(record)
         prompt = record.prompt if isinstance(record.prompt, str) else list(record.prompt)
-        finished = record.finished if isinstance(record, Preference) else [True] * len(texts)
-        yield prompt, [build_answer(text, is_finished) for text, is_finished in zip(texts, finished, strict=True)]
+        finished = record.finished if isinstance(record, Preference) else [True] * len(responses)
+        answers = [_store_response(each, record.tools, ends) for each, ends in zip(responses, finished, strict=True)]
+        yield prompt, answers
