@@ -10,7 +10,7 @@ SINCE ?= HEAD
 QUICK = tests/test_architecture.py tests/config/test_resolve.py tests/config/test_recipes.py tests/ops tests/algorithms/test_golden.py \
 	tests/data/rendering/test_render.py tests/rollout/engines/test_native.py tests/training/test_checkpoint.py tests/end_to_end/test_train.py
 # These train many whole runs each. `make test-long` runs them, so that `make test` stays short.
-LONG = tests/released tests/apps/studio/test_pages.py tests/apps/voting/test_pairs.py tests/devices/test_rehearsals.py tests/devices/test_memory_cap.py \
+LONG = tests/released tests/apps/studio/test_pages.py tests/apps/studio/test_corrections.py tests/apps/voting/test_pairs.py tests/devices/test_rehearsals.py tests/devices/test_memory_cap.py \
 	$(addprefix tests/end_to_end/test_,advice.py agents.py episodes_and_distillation.py first_run.py same_run.py selection.py) \
 	tests/images/test_parity.py tests/images/test_runs.py tests/models/test_expert_adapters.py tests/training/test_sharded_adapters.py \
 	$(addprefix tests/run/,cost/test_cost.py afterwards/test_fork.py settings/test_identity.py) \
