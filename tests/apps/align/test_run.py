@@ -27,7 +27,7 @@ import fairlead
 from fairlead.apps.cli import app
 from fairlead.apps.pipeline.run import _Execution
 from fairlead.apps.studio.runs import list_runs
-from fairlead.errors import ConfigError, FairleadError, MemoryLimitError, RunError
+from fairlead.errors import ConfigError, FairleadError, Interrupted, MemoryLimitError, RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils.files import file_sha256
 
@@ -145,6 +145,20 @@ def test_ctrl_c_leaves_the_best_model_so_far_and_the_same_command_goes_on(monkey
         "skipped",
         "ran",
     )
+
+
+@pytest.mark.slow
+def test_ctrl_c_in_the_check_of_a_stage_stops_the_run_and_the_same_command_repeats_the_check(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patches, pytest.raises(Interrupted, match="unchecked model"):
+        patches.setattr("fairlead.run.monitoring.response_check.ResponseCheck.compare", interrupt)
+        align()
+    assert not Path("runs/align/dpo").exists()
+
+    summary = align().summary
+    assert (list_statuses(summary)["sft"], list_decisions(summary)["sft"]) == ("continued", "kept")
 
 
 @pytest.mark.slow

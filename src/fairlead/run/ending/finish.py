@@ -18,7 +18,7 @@ from fairlead.run.ending.selector import Decision, ModelSelector, SavedWeights, 
 from fairlead.run.inputs.command import describe_follow_up
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.loop.evaluation import Evaluate
-from fairlead.run.loop.signals import stop_signals
+from fairlead.run.loop.signals import is_in_pipeline, stop_signals
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
@@ -125,12 +125,15 @@ class Ending:
         is_checked = self._check is not None
         try:
             if is_checked and "SIGINT" in ranks.gather(self._checkpointer.stop_reason):
+                if is_in_pipeline():
+                    raise KeyboardInterrupt
                 self._warn_of_skipped_check("the check was interrupted")
                 return None
             self._apply_metric(saved.candidate)
             return compare_weights(stage, saved, (), evidence, self._selector.overoptimisation, is_checked=is_checked)
         except (KeyboardInterrupt, Interrupted):
-            if ranks.size > 1:  # The other ranks may have been stopped at any other collective.
+            # The other ranks may have been stopped at any other collective, and later stages need the check's result.
+            if ranks.size > 1 or is_in_pipeline():
                 hint = "run the same command to repeat the check"
                 raise Interrupted(f"interrupted; the unchecked model is in {self._directory.model}", hint) from None
             self._warn_of_skipped_check("the check was interrupted")

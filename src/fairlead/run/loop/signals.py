@@ -74,6 +74,11 @@ def note_stop_signals() -> Iterator[list[signal.Signals]]:
         _RECEIVED.reset(token)
 
 
+def is_in_pipeline() -> bool:
+    """Return whether the caller runs within `note_stop_signals`, and so may be followed by other stages."""
+    return _RECEIVED.get(None) is not None
+
+
 @contextmanager
 def collect_stop_signals(say: Callable[[str], None], what: str) -> Iterator[list[signal.Signals]]:
     """Collect stop signals in the yielded list, for a command that forwards them to its child processes.
