@@ -3,7 +3,6 @@
     python -m examples.tool_choice HuggingFaceTB/SmolLM2-135M-Instruct
 
 Each pair has a call and an answer. The call is preferred if the question needs the tool, and the answer otherwise.
-DPO's loss is combined with the likelihood of the chosen response, because the model has never written a call.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ from __future__ import annotations
 import json
 import random
 import sys
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import fairlead
 
@@ -21,17 +20,8 @@ NEEDS_TOOL = ("Where is parcel {}?", "Has parcel {} left the depot?", "When will
 GENERAL = ("Is {} a valid parcel number?", "How many digits does parcel number {} have?", "Does {} have 4 digits?")
 UNSEEN = {"Where has parcel {} got to?": True, "Could {} be a parcel number?": False}
 """Wordings that no pair has, and whether they need the tool."""
-SETTINGS: dict[str, Any] = {
-    "dpo.loss": {"sigmoid": 1, "sft": 1},
-    "optim.learning_rate": 1e-3,
-    "train.batch_size": 8,
-    "train.steps": 24,
-    # The example measures the model itself, which is quicker than a run's evaluation and its check of the responses.
-    "data.eval_fraction": 0,
-    "train.check_prompts": 0,
-    "train.num_samples": 0,
-    "train.retention": False,
-}
+TEMPLATE = {"data.template": "chatml"}
+"""SmolLM2's own template has no place for tools."""
 
 
 def write_pairs(path: Path, count: int) -> None:
@@ -47,22 +37,21 @@ def write_pairs(path: Path, count: int) -> None:
             file.write(json.dumps(row) + "\n")
 
 
-def count_right_choices(model: Path | str, questions: dict[str, bool], settings: dict[str, Any]) -> tuple[int, int]:
+def count_right_choices(model: Path | str, questions: Mapping[str, bool]) -> tuple[int, int]:
     """Return how many greedy responses call the tool exactly if it is needed, and how many were sampled."""
     needs_tool = {text.format(number): needs for text, needs in questions.items() for number in range(7301, 7306)}
     prompts = [{"prompt": text, "tools": [TOOL]} for text in needs_tool]
-    rows = fairlead.generate(model, prompts, settings, num_samples=1, top_k=1, max_new_tokens=32)
+    rows = fairlead.generate(model, prompts, TEMPLATE, num_samples=1, top_k=1, max_new_tokens=32)
     return sum(('"name": "track"' in row["response"]) == needs_tool[row["prompt"]] for row in rows), len(rows)
 
 
 def main(model: str, num_pairs: int = 96) -> None:
     write_pairs(Path("tool-pairs.jsonl"), num_pairs)
-    template = {"data.template": "chatml"}  # SmolLM2's own template has no place for tools.
-    run = fairlead.train("dpo", SETTINGS | template, model=model, data="tool-pairs.jsonl")
+    run = fairlead.align(TEMPLATE, model=model, data="tool-pairs.jsonl")
 
-    known = dict.fromkeys(NEEDS_TOOL, True) | dict.fromkeys(GENERAL, False)
+    known: dict[str, bool] = {text: text in NEEDS_TOOL for text in (*NEEDS_TOOL, *GENERAL)}
     for name, questions in (("new parcels", known), ("new wordings", UNSEEN)):
-        (before, total), (after, _) = (count_right_choices(each, questions, template) for each in (model, run.path))
+        (before, total), (after, _) = (count_right_choices(each, questions) for each in (model, run.path))
         print(f"{name}: right choices before {before}, after {after}, of {total}")
 
 
