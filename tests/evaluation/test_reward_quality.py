@@ -292,7 +292,7 @@ class FakeRewardModel:
     max_length, heads = 3, None
 
     def ids(self, texts: Sequence[tuple[Any, Any]]) -> list[tuple[int, ...]]:
-        return [tuple(map(ord, prompt + text)) for prompt, text in texts]
+        return [tuple(map(ord, prompt.prompt + text)) for prompt, text in texts]
 
     def score_ids(self, rows: Sequence[tuple[int, ...]]) -> list[float]:
         return [float(row[-1]) for row in rows]

@@ -345,7 +345,7 @@ def test_norms_compute_in_fp32_and_hidden_states_keep_their_dtype(folder: Path) 
     reference.weight.data.copy_(norm.weight)
     assert torch.equal(norm(states), reference(states.float()).bfloat16())
     assert not any(p.requires_grad for p in model.parameters())
-    assert not model.is_gradient_checkpointing
+    assert not any(getattr(module, "gradient_checkpointing", False) for module in model.modules())
 
 
 def test_a_base_prepared_by_peft_gives_the_same_log_probabilities(folder: Path) -> None:

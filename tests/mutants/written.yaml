@@ -892,9 +892,9 @@
   peers: 17
 
 - name: rows that are cut are not counted
-  file: data/rendering/render.py
-  old: counts.cut += any(
-  new: counts.cut += 0 * any(
+  file: data/rendering/trees.py
+  old: counts.cut += list(truncated) != list(whole)
+  new: counts.cut += 0
   peers: 17
 
 - name: the assistant's turns are masked
@@ -1034,8 +1034,8 @@
 
 - name: a specialist is called damaged
   file: results/diagnostics/damage.py
-  old: '"loss" if is_narrow else "damage"'
-  new: '"damage"'
+  old: narrow_task if is_narrow else damage
+  new: damage
 
 - name: fewer loops excuse a collapse
   file: results/diagnostics/damage.py

@@ -343,7 +343,7 @@ def quantile_bins(values: Numbers, bins: int) -> list[NDArray[np.intp]]:
 def score_histogram(chosen: Floats, rejected: Floats, bins: int = SCORE_BINS) -> dict[str, list[float]]:
     """Return the histograms of chosen and rejected scores over the same equal-width bins, and the bin edges."""
     edges = np.histogram_bin_edges(np.concatenate([chosen, rejected]), bins)
-    counts = {
+    counts: dict[str, Any] = {
         name: np.histogram(side, edges)[0].tolist() for name, side in (("chosen", chosen), ("rejected", rejected))
     }
     return {"edges": edges.tolist(), **counts}

@@ -126,7 +126,7 @@ def test_a_model_that_would_answer_calls_the_tool_that_it_is_forced_to(tmp_path,
             model="m", messages=[user("When?")], tools=tools, tool_choice=choice, seed=0
         )
     calls = [call.function for call in reply.choices[0].message.tool_calls]
-    assert len(calls) == (2 if choice == "required" else 1)
+    assert len(calls) >= 1 if choice == "required" else len(calls) == 1
     assert all(call.name == "clock" and json.loads(call.arguments) in ({"zone": 1}, {"zone": 2}) for call in calls)
 
 

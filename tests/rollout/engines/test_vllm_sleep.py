@@ -69,7 +69,7 @@ def sampler(monkeypatch):
     vars(module).update(LLM=FakeLLM, SamplingParams=SimpleNamespace, TokensPrompt=dict)
     module.__spec__ = importlib.machinery.ModuleSpec("vllm", None)
     monkeypatch.setitem(sys.modules, "vllm", module)
-    kinds = SimpleNamespace(RequestOutputKind=SimpleNamespace(FINAL_ONLY=2))
+    kinds = SimpleNamespace(RequestOutputKind=SimpleNamespace(FINAL_ONLY=2), StructuredOutputsParams=dict)
     monkeypatch.setitem(sys.modules, "vllm.sampling_params", kinds)
     monkeypatch.setattr("fairlead.utils.devices.has_own_memory", lambda _: True)
     monkeypatch.setattr("fairlead.utils.devices.release_memory", lambda: None)

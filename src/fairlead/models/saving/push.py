@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +61,8 @@ def push(
 def _announce_system_prompt(path: Path) -> None:
     """A system prompt that all rows share is saved with the tokenizer, which the user may not expect."""
     if (path / EXPORT).is_file():  # A GGUF file has the template of the model that it was exported from.
-        path = resolve_folder(json.loads((path / EXPORT).read_bytes()).get("model", str(path))) or path
+        with suppress(ModelError):  # That model may have been deleted since.
+            path = resolve_folder(json.loads((path / EXPORT).read_bytes()).get("model", str(path))) or path
     file = path / "tokenizer_config.json"
     if file.is_file() and (text := json.loads(file.read_bytes()).get(SYSTEM_PROMPT_KEY)):
         messages.warn(f"warning: the upload includes the system prompt of the training data: {text[:200]!r}")
