@@ -37,8 +37,12 @@ def abandon_workers_at_exit() -> None:
         queues = cast(Any, thread)._threads_queues
         for worker in [worker for worker in list(queues) if worker.daemon]:
             del queues[worker]
-        for manager in list(cast(Any, process)._threads_wakeups):
-            for child in list(manager.processes.values()) if manager.daemon else ():
+
+        # A pool's manager is not waited for either, because a killed child may have left one of its queues locked.
+        wakeups = cast(Any, process)._threads_wakeups
+        for manager in [manager for manager in list(wakeups) if manager.daemon]:
+            del wakeups[manager]
+            for child in list(manager.processes.values()):
                 child.kill()
 
     cast(Any, threading)._register_atexit(abandon)
