@@ -136,6 +136,8 @@ data/pack.py:
 data/rendering/render.py:
 - tests/data/rendering/test_render.py
 - tests/data/rendering/test_templates.py
+data/rendering/trees.py:
+- tests/data/rendering/test_render.py
 data/sources/decoding.py:
 - tests/data/test_sources.py
 - tests/data/test_sources_bytes.py
