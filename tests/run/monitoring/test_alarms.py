@@ -46,6 +46,13 @@ def _read_alarms(directory: RunDirectory) -> list[tuple[int, str]]:
     return [(row["step"], row["alarm"]) for row in rows]
 
 
+def test_batches_with_a_wrong_label_raise_chosen_falls_once_until_a_long_recovery(tmp_path: Path) -> None:
+    directory, bad = _create_run_directory(tmp_path), HEALTHY | {"logps/chosen_change": -30.0}
+    steps = [HEALTHY, HEALTHY, HEALTHY, bad] * 5 + [HEALTHY] * 60 + [bad]
+    _feed_metrics(Alarms(directory, print), steps)
+    assert _read_alarms(directory) == [(4, "chosen_falls"), (81, "chosen_falls")]
+
+
 def test_a_healthy_run_raises_no_alarm(tmp_path: Path) -> None:
     directory = _create_run_directory(tmp_path)
     _feed_metrics(Alarms(directory, print), [HEALTHY | {"objective/kl": 0.1 * step} for step in range(30)])
@@ -67,7 +74,6 @@ def test_a_healthy_run_raises_no_alarm(tmp_path: Path) -> None:
         ("entropy", {"policy/entropy": 0.1}),
         ("unfinished", {"rollout/finished": 0.1}),
         ("rewards_stuck", {"rewards/chosen": 0.0, "rewards/rejected": 0.0}),
-        ("chosen_falls", {"logps/chosen_change": -30.0}),
     ],
 )
 def test_each_alarm_is_raised_once_until_the_metric_recovers(

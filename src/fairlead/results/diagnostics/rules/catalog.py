@@ -259,7 +259,8 @@ RULES: Sequence[Rule] = (
     Rule("ratio", ("policy/ratio",), _check_ratio, explained_by=("sampler_mismatch", "kl_negative")),
     Rule("loss_spike", ("loss",), check_loss, explained_by=("ratio", "phrase"), patience=20),
     Rule("rewards_stuck", ("rewards/chosen", "rewards/rejected", "logps/chosen_change"), _check_stuck_rewards, since=2),
-    Rule("chosen_falls", ("logps/chosen_change",), _check_chosen_likelihood),
+    # With noisy labels, every batch that has a wrong one would raise it again.
+    Rule("chosen_falls", ("logps/chosen_change",), _check_chosen_likelihood, patience=NUM_RECENT_VALUES),
     Rule("tools_unused", ("tools/usage",), _check_tool_usage),
     Rule("length", ("rollout/length",), collapse.check_length, explained_by=("phrase",)),
     Rule("unfinished", ("rollout/finished",), collapse.check_unfinished, explained_by=("phrase", "length")),
