@@ -41,7 +41,7 @@ def load(model: Location, *, device: str = "auto") -> LoadedModel:
 
     Args:
         model: a run, a model or adapter folder, a GGUF file or a Hub ID.
-        device: `auto`, `cpu`, `cuda`, `mps` or another torch device.
+        device: where the models run, such as "cpu" or "cuda". "auto" uses a GPU if there is one.
     """
     models = load_policy(os.fspath(model), device=pick_device(device), shares_weights=False).models
     models.restore_attention()
@@ -68,7 +68,7 @@ def generate(
     Args:
         run: a run, a model folder or a Hub ID.
         prompts: a file, or a list of texts, conversations or rows.
-        settings: the settings of `fairlead generate`, for those with a dot in their name, such as `model.device`.
+        settings: the settings of `fairlead generate` that have a dot in their name, such as `model.device`.
         out: a JSONL file to write the rows to. An interrupted call with the same `out` resumes.
         num_samples: the number of responses per prompt.
         best_of: sample this many responses per prompt, and keep the one that `reward` scores highest.

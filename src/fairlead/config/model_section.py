@@ -27,7 +27,10 @@ class ScratchSection(Section):
     intermediate_size: int | None = Field(default=None, ge=1)
     """The width of the MLP. Defaults to 8/3 of `hidden_size`, rounded up to a multiple of 8."""
     vocab_size: int = Field(default=4096, ge=260)
-    """The vocabulary size of the tokenizer that is trained on the data, including special tokens."""
+    """The vocabulary size of the tokenizer that is trained on the data.
+
+    It includes the special tokens.
+    """
     context_length: int = Field(default=1024, ge=8)
     """The maximum sequence length in tokens."""
     tie_embeddings: bool = True
@@ -38,8 +41,10 @@ class AdapterSection(Section):
     """Low-rank adapters (peft) on a frozen base model. `model.adapter=lora` enables them with the defaults."""
 
     method: Literal["lora", "rslora", "dora"] = "lora"
-    """The type of adapter. `lora` scales the update by alpha / rank (Hu et al. 2021), `rslora` scales it by alpha /
-    sqrt(rank), and `dora` trains the magnitude of the weights separately from their direction.
+    """The type of adapter.
+
+    `lora` scales the update by alpha / rank (Hu et al. 2021), `rslora` scales it by alpha / sqrt(rank), and `dora`
+    trains the magnitude of the weights separately from their direction.
     """
     rank: int = Field(default=16, ge=1)
     """The rank of the update matrices (`r` in peft)."""
@@ -48,21 +53,24 @@ class AdapterSection(Section):
     dropout: float = Field(default=0.0, ge=0, lt=1)
     """The dropout probability on the input of each adapter."""
     target_modules: tuple[str, ...] | str = "all-linear"
-    """The linear layers to adapt: `all-linear` (all except the output layer), `attention`, `mlp`, a list of module
-    names such as `[q_proj, v_proj]`, or `re:` followed by a regular expression that matches full module names.
+    """The layers to adapt: `all-linear` (all except the output layer), `attention`, `mlp`, a list such as `[q_proj,
+    v_proj]`, or `re:` and a regular expression for full module names.
+
     As in peft, `gate_proj`, `up_proj` and `down_proj` also name the fused experts of a mixture.
     """
     target_parameters: tuple[str, ...] | Literal["experts"] = ()
-    """Weights outside linear layers to adapt too: `experts` for all fused experts of a mixture, or a list of names
-    such as `[experts.down_proj]`. Each expert gets matrices of the full rank, and no dropout.
+    """Other weights to adapt: `experts` for all fused experts of a mixture, or a list such as `[experts.down_proj]`.
+
+    Each expert gets matrices of the full rank, and no dropout.
     """
     layers: tuple[int, int] | None = None
     """Adapt only this range of layers, given as `[first, last]` and counted from 0."""
     last_n_layers: int | None = Field(default=None, ge=1)
     """Adapt only the last N layers."""
     modules_to_save: tuple[str, ...] = ()
-    """Additional modules to train in full, such as `embed_tokens` or `lm_head`. Give the last part of each module's
-    name.
+    """Additional modules to train in full, such as `[embed_tokens, lm_head]`.
+
+    Each entry is the last part of a module's name.
     """
 
     @model_validator(mode="before")
@@ -94,11 +102,12 @@ class QuantizeSection(Section):
     type: Literal["nf4", "fp4"] = "nf4"
     """The 4-bit data type (Dettmers et al. 2023)."""
     double_quant: bool = True
-    """Also quantise the scales of the 4-bit weights, which saves 0.37 bits per parameter."""
-    compute_dtype: Literal["auto", "float32", "float16", "bfloat16"] = "auto"
-    """The dtype in which 4-bit layers compute. `auto` uses a 16-bit type if the device has a fast one, and float32
-    otherwise.
+    """Also quantise the scales of the 4-bit weights.
+
+    This saves 0.37 bits per parameter.
     """
+    compute_dtype: Literal["auto", "float32", "float16", "bfloat16"] = "auto"
+    """The dtype in which 4-bit layers compute. `auto` uses 16 bits if the device is fast with them."""
 
     @model_validator(mode="before")
     @classmethod
@@ -125,50 +134,55 @@ class ModelSection(Section):
     tokenizer: str | None = None
     """The folder or Hub ID of the tokenizer. Defaults to the model's own tokenizer."""
     add_tokens: tuple[str, ...] = ()
-    """Tokens to add to the tokenizer if they are missing. Those of the template become special tokens, and any others,
-    such as the tags in your responses, remain text. Their embeddings are
-    initialised to the mean of the existing embeddings.
+    """Tokens to add to the tokenizer if they are missing. With an adapter, the embeddings must be in `modules_to_save`.
+
+    Those of the template become special tokens, and any others remain text, because servers remove special tokens from
+    what they return. Their embeddings are initialised near the mean of the existing ones.
     """
     adapter: AdapterSection | None = None
     """Train adapters instead of all weights. Set it to `lora` for the defaults, or to null for full fine-tuning."""
     quantize: QuantizeSection | None = None
-    """Load the frozen base model in 4 or 8 bits (`4bit` or `8bit`). Requires `model.adapter` and bitsandbytes. It is
-    set automatically when you start from a quantised checkpoint or a QLoRA run. Set it to null explicitly to
-    continue a QLoRA run on the unquantised base model.
+    """Load the frozen base model in `4bit` or `8bit`. This requires `model.adapter` and bitsandbytes.
+
+    It is set automatically for a quantised checkpoint or a QLoRA run. An explicit null continues a QLoRA run on the
+    unquantised base model.
     """
     roles: Literal["auto", "shared", "separate"] = "auto"
-    """Whether the policy, reference and reward models share their base weights. `shared` loads the reference and
-    reward models as adapters and heads on the policy's base model, and fails if that is not possible. `separate`
-    loads each as its own model. `auto` shares the weights when the adapters have the same base model.
+    """Whether the policy, reference and reward models have `shared` or `separate` base weights. `auto` shares them if
+    their adapters have the same base model.
+
+    `shared` loads the reference and reward models as adapters and heads on the policy's base model, and fails if that
+    is not possible.
     """
     num_layers_unfrozen: int | None = Field(default=None, ge=1)
-    """Fine-tune only the last N layers. The reference model is then a frozen copy of those layers on top of the
-    shared lower layers (the "hydra" model of trlX).
+    """Fine-tune only the last N layers, and share the others with the reference model.
+
+    The reference model is a frozen copy of those layers on top of the shared ones (the "hydra" model of trlX).
     """
     dtype: Literal["auto", "float32", "bfloat16", "float16", "float64"] = "auto"
-    """The dtype of the weights. `auto` keeps trained weights in float32. On GPUs with fast bfloat16 it loads a
-    frozen base model in bfloat16 and uses bfloat16 autocast; on a T4 it uses float16 unless the model overflows.
-    `float16` uses float32 weights with float16 autocast and loss scaling. `bfloat16` without an adapter trains the
-    weights themselves in bfloat16.
-    """
+    """The dtype of the weights and of the computation (docs/concepts/precision.md)."""
     matmul_precision: Literal["auto", "highest", "high", "medium"] = "auto"
-    """The internal precision of float32 matmuls, as in `torch.set_float32_matmul_precision`. `highest` uses full
-    float32. `high` uses TF32 (a 10-bit mantissa) on GPUs. `medium` additionally uses bfloat16 on CPUs. `auto`
-    selects `medium` on CPUs with AMX if the model's hidden size is at least 512, and `highest` otherwise.
+    """The precision of float32 matmuls, as in `torch.set_float32_matmul_precision`.
+
+    `highest` uses full float32, `high` uses TF32 on GPUs, and `medium` also uses bfloat16 on CPUs. `auto` selects
+    `medium` on CPUs with AMX if the model's hidden size is at least 512, and `highest` otherwise.
     """
     attention: Literal["auto", "sdpa", "flex", "flash", "eager"] = "auto"
-    """The attention implementation. `auto` uses `sdpa` on CPUs. On GPUs it uses `flash` if flash-attn is installed
-    and no responses share a prompt, and `flex` otherwise.
+    """The attention implementation.
+
+    `auto` uses `sdpa` on CPUs, MPS and the T4. Newer GPUs use `flash` if flash-attn is installed and no responses share
+    a prompt, and `flex` otherwise.
     """
     kernels: Literal["auto", "none", "liger"] = "auto"
-    """Fused kernels for norms, rotary embeddings and gated MLPs, which give the same results. `auto` uses Liger on
-    GPUs if it is installed, and Fairlead's own kernels otherwise. `none` keeps the modules of transformers.
+    """Fused kernels for norms, rotary embeddings and MLPs. `auto` uses `liger` on GPUs if it is installed, and
+    otherwise Fairlead's own. `none` keeps the modules of transformers.
     """
     gradient_checkpointing: bool = False
-    """Recompute activations in the backward pass. This saves memory and takes about a third more time."""
+    """Recompute activations in the backward pass, which saves memory and takes more time."""
     offload_activations: bool = False
-    """Keep activations in CPU memory until the backward pass. This saves GPU memory and works best together with
-    gradient checkpointing.
+    """Keep activations in CPU memory until the backward pass.
+
+    This works best together with gradient checkpointing.
     """
     device: str = "auto"
     """The device to train on, for example `auto`, `cpu`, `cuda`, `cuda:1` or `mps`."""

@@ -66,12 +66,13 @@ class RunSection(Section):
 
 
 class FilterSection(Section):
-    """Filters that remove training records. The removed records are counted by reason."""
+    """Filters that remove training records.
+
+    The removed records are counted by reason.
+    """
 
     dedupe: Literal["none", "exact", "near"] = "none"
-    """Remove duplicate records. `exact` removes identical records, and `near` also removes records with nearly the
-    same words.
-    """
+    """Remove `exact` duplicates, `near` duplicates too, or `none`."""
     near_similarity: float = Field(default=0.8, gt=0, le=1)
     """The Jaccard similarity of 5-word shingles above which two records count as near duplicates."""
     min_response_length: int | None = Field(default=None, ge=1)
@@ -81,31 +82,34 @@ class FilterSection(Section):
     min_margin: float | None = Field(default=None, ge=0)
     """Drop pairs whose score margin is smaller than this or unknown."""
     language: str | None = None
-    """Keep only records in this language, given as an ISO 639-1 code such as `en`."""
+    """Keep only records in this language, such as `en` (ISO 639-1)."""
     contamination: tuple[str, ...] = ()
-    """Files of evaluation records. Training records are dropped if their prompt matches a prompt in these files,
-    exactly or nearly.
-    """
+    """A list of evaluation files. Training records with the same or nearly the same prompts are dropped."""
 
 
 class DataSection(Section):
     path: str | tuple[str, ...] | None = None
-    """The training data: a file in any format that `fairlead inspect` recognises, a folder written by `fairlead
-    prepare` or by `datasets`, a Hub ID, or a list of these.
-    """
+    """The training data: a file, a folder, a Hub ID, or a list of these (docs/reference/data-sources.md)."""
     prepare: str | None = None
-    """The name of a data set that `fairlead prepare` converts, such as `imdb`. `data.path` is then the published files
-    or their Hub ID, and is converted with the default options into the user's cache folder.
+    """First convert `data.path` as `fairlead prepare` does for this data set, such as `imdb`.
+
+    It uses the default options. The result is kept in `prepared` in the user's cache folder until the files change, and
+    a folder that is already prepared is used as it is.
     """
     weights: tuple[float, ...] | None = None
-    """One sampling weight per entry of `data.path`. A weight of 2 uses every record of that source twice per epoch,
-    and 0.5 uses half of its records.
+    """One weight per entry of `data.path`. A weight of 2 uses each record twice per epoch, and 0.5 uses half of the
+    records.
+
+    A hash of their position chooses that half, and the others are counted as dropped. Held-out records are never
+    repeated or weighted.
     """
     format: str = "auto"
-    """The name of the data format. Set it if the format is not detected automatically."""
+    """The format that every row must have (docs/reference/data-formats.md)."""
     read_as: Literal["preference", "ranking", "labelled"] | None = None
-    """Read, filter and split the rows as this kind of record, and only then convert them to what the algorithm needs,
-    without duplicates. Runs of different algorithms on one file then hold out exactly the same prompts.
+    """Read and split the rows as this kind of record before converting them, so that different algorithms hold out the
+    same prompts.
+
+    The filters also apply before the conversion, which then removes duplicates.
     """
     columns: dict[str, str] = Field(default_factory=dict)
     """Maps fields to the columns of your file, for example `{prompt: instruction, response: output}`."""
@@ -114,82 +118,79 @@ class DataSection(Section):
     skip}`.
     """
     ignore_columns: tuple[str, ...] = ()
-    """Columns to ignore, such as one that looks like a verdict but is not one."""
+    """A list of columns to ignore."""
     min_score: float | Literal["best"] | None = None
-    """For rows with one response and a `score`, `rating`, `reward` or `stars`: the lowest score of a good response.
-    SFT learns only those, and KTO treats the others as bad. With `best`, SFT learns the highest-scoring responses to
-    each prompt. Without a value, it learns all of them and warns.
+    """The lowest score of a good response. SFT learns only good responses, and KTO treats the others as bad. `best`
+    keeps the best responses to each prompt.
+
+    Without a value, SFT learns all responses and warns.
     """
     system_prompt: str | None = None
-    """A system message for the prompts that have none. It is saved with the model, so later stages, `chat` and `serve`
-    use it too. The default is the one that all rows share, if there is one. An empty string saves none.
+    """A system message for the prompts that have none, which is saved with the model. The default is the one that all
+    rows share, if any. An empty string saves none.
     """
     eval_path: str | None = None
-    """The held-out data for evaluation. If it is not set, `data.eval_fraction` of the training data is held out."""
+    """The held-out data. By default, `data.eval_fraction` of the training data is held out."""
     eval_fraction: float = Field(default=0.0, ge=0, lt=1)
-    """The fraction of the prompts to hold out for evaluation. The split is based on a hash of each prompt. `auto`
-    holds out a fifth of a small file, and 128 to 1,000 prompts of a larger one.
+    """The fraction of the prompts to hold out.
+
+    The split is based on a hash of each prompt. `auto` holds out a fifth of a small file, and 128 to 1,000 prompts of a
+    larger one.
     """
     filter: FilterSection = FilterSection()
     template: str = "auto"
-    """The template that converts conversations to text. `chat` is the tokenizer's chat template. The built-in
-    templates are `plain`, `question-answer`, `hh`, `hash`, `chatml`, `llama-3` and `alpaca`. `auto` uses the
-    template that the model was trained with, or else the tokenizer's chat template, or else `plain` for single
-    prompts and `hh` for conversations.
-    """
+    """The template that converts conversations to text (docs/concepts/rendering.md)."""
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
     """Keyword arguments for the tokenizer's chat template, for example `{enable_thinking: false}`. They are saved
     with the model.
     """
     loss_on: Literal["auto", "response", "assistant", "all"] = "auto"
-    """The tokens of a demonstration that count in the loss: the last `response`, every `assistant` turn, or `all`
-    tokens. `auto` uses every assistant turn in conversations with tool calls, and the last response otherwise.
+    """The tokens of a demonstration that count in the loss: the last `response`, every `assistant` turn, or `all`.
+    `auto` means `assistant` with tool calls, and `response` otherwise.
     """
     train_on_empty_reasoning: bool = True
-    """Whether the loss includes the empty reasoning block that some templates add to a response without reasoning.
-    That teaches a reasoning model to stop thinking, so the generic recipes set this to false.
-    """
+    """Train on the empty reasoning block that some templates add, which teaches a reasoning model to stop thinking."""
     max_length: int = Field(default=512, ge=2)
-    """The maximum length of a record in tokens. Longer records are truncated at the end, and their number is
-    reported. Unless you set it, the generic recipes raise it until nearly all records fit, as far as the model's
-    context and the memory allow.
+    """The maximum length of a record in tokens. Longer records are truncated and counted. Unless you set it, the
+    generic recipes raise it until nearly all fit.
+
+    The model's context and the memory limit how far it is raised.
     """
     cut_conversations: bool = False
-    """Whether SFT cuts a conversation that exceeds `max_length` after its last assistant turn that fits. Otherwise,
-    it is dropped if its last turn begins beyond the limit. This needs a `loss_on` that includes the earlier turns.
+    """In SFT, cut a long conversation after its last assistant turn that fits.
+
+    Otherwise, it is dropped if its last turn begins beyond `max_length`. This needs a `loss_on` that includes the
+    earlier turns.
     """
     max_prompt_length: int | None = Field(default=None, ge=1)
-    """The maximum length of a prompt in tokens. Records with a longer prompt are dropped, and their number is
-    reported. Defaults to `max_length - 1`.
-    """
+    """Records with a longer prompt are dropped and counted. Defaults to `max_length - 1` tokens."""
     truncate_prompts: bool = False
-    """Whether an online algorithm keeps the end of a prompt that exceeds `max_prompt_length`, instead of dropping it.
+    """In online algorithms and for encoders, keep the end of a long prompt instead of dropping it.
+
     Rewards still receive the whole prompt. For a reward model on an encoder, a prompt is also shortened to make room
     for its responses, down to half of `max_length`.
     """
     image_folder: str | None = None
-    """The folder at which the relative paths of images start. By default, an image is looked for next to the data file,
-    and then in the working directory.
-    """
+    """The folder for relative image paths. Defaults to that of the data file, and then the working directory."""
     skip_broken_images: bool = False
-    """Whether rows with a missing or unreadable image are dropped and counted. Otherwise, one error lists them all."""
+    """Drop and count rows with a missing or unreadable image, instead of raising an error."""
     image_size: int | None = Field(default=None, ge=64, le=8192)
-    """Larger images are scaled down to about this many pixels per side, unless the model's resolution is fixed. The
-    default is the size that the model was trained with in Fairlead, or else 768 on a GPU and 512 elsewhere.
+    """Scale larger images down to about this many pixels per side (docs/guides/images.md).
+
+    A model with a fixed resolution ignores it. The default is the size that the model was trained with in Fairlead, or
+    else 768 on a GPU and 512 elsewhere.
     """
     packing: Literal["none", "best-fit", "wrapped"] = "best-fit"
-    """How records are arranged in rows. `best-fit` packs several whole records into each row without padding.
-    `wrapped` (plain text only) concatenates the texts and splits them into rows of `max_length` tokens. `none` uses
-    one record per row, padded to the longest.
-    """
+    """How records are arranged in rows: `best-fit`, `wrapped` or `none` (docs/concepts/rendering.md)."""
     limit: int | None = Field(default=None, ge=1)
     """Use only the first N records."""
     workers: int = Field(default=0, ge=0)
     """The number of processes for tokenisation. 0 uses one per CPU core."""
     cache: str | None = None
-    """The folder in which tokenised records are cached, and from which a large data set is mapped into memory. Defaults
-    to the user's cache folder. `none` disables the cache, so that all records stay in memory. The folder also holds
-    the starting model's responses to the built-in prompts of the response check.
+    """The folder for tokenised records and for large data sets. Defaults to the user's cache folder. With `none`, all
+    records stay in memory.
+
+    The folder also contains the starting model's responses to the built-in prompts of the response check.
     """
 
     @field_validator("labels", mode="before")
@@ -212,36 +213,41 @@ class OptimSection(Section):
     name: Literal["adamw", "adam", "sgd", "lion", "muon", "adafactor", "adafactor-unscaled", EightBitOptimizer] = (
         "adamw"
     )
-    """The optimizer. The `8bit` variants store their states in 8 bits and require bitsandbytes. The `paged` variants
-    move their states to CPU memory when the GPU is full. `lion` needs a third to a tenth of AdamW's learning rate.
-    `muon` trains a model from random weights in a third to a half of AdamW's steps, at one to two times the same
-    learning rate. `adafactor` scales each step by the size of the weights, as in torch. `adafactor-unscaled` does not,
-    as in the Trainer of transformers.
+    """The optimizer. The `8bit` variants require bitsandbytes. `lion` needs a third to a tenth of AdamW's learning
+    rate, and `adafactor-unscaled` is the Adafactor of transformers' Trainer.
+
+    The `paged` variants move their states to CPU memory when the GPU is full. `muon` is meant for training from random
+    weights, at one to two times AdamW's learning rate. `adafactor` scales each step by the size of the weights, as in
+    torch.
     """
     state_dtype: Literal["float32", "bfloat16"] = "float32"
-    """The dtype of AdamW's two moment estimates. `bfloat16` halves their memory and uses stochastic rounding so that
-    small updates are not lost.
+    """The dtype of AdamW's moment estimates, `float32` or `bfloat16`.
+
+    `bfloat16` uses stochastic rounding so that small updates are not lost.
     """
     learning_rate: float = Field(default=1e-4, gt=0)
-    """The peak learning rate. `auto` derives it from the model's width, the adapter and the length of the run, and
-    then adjusts it during training to meet `optim.kl_budget`.
+    """The peak learning rate.
+
+    `auto` derives it from the model's width, the adapter and the length of the run. An online run, or one with an
+    `optim.kl_budget`, then adjusts it during training.
     """
     kl_budget: float | None = Field(default=None, gt=0)
-    """How far the model may move from its starting point, as a KL divergence in nats per response. Requires
-    `optim.learning_rate=auto`. `auto` is 6 to 8, and more for long runs or responses. With null, offline algorithms
-    do not adjust the learning rate, and online algorithms use a budget of 8.
+    """How far the model may move from its start, as a KL divergence in nats per response
+    (docs/guides/automatic-settings.md). Requires `optim.learning_rate=auto`.
+
+    With null, offline algorithms do not adjust the learning rate, and online algorithms use a budget of 8.
     """
     betas: tuple[float, float] = (0.9, 0.95)
-    """The decay rates of the optimizer's moving averages (beta1 and beta2 in Adam)."""
+    """Adam's beta1 and beta2, or their equivalents in another optimizer."""
     eps: float = Field(default=1e-8, gt=0)
-    """The term that Adam adds to its denominator for numerical stability."""
+    """The term that Adam adds to its denominator."""
     weight_decay: float = Field(default=0.0, ge=0)
-    """The weight decay. It applies to weight matrices, but not to norms and biases."""
+    """The weight decay, which does not apply to norms and biases."""
     schedule: Literal["constant", "linear", "cosine"] = "cosine"
-    """The learning rate schedule after the warm-up. `linear` and `cosine` decay to `min_learning_rate_ratio`."""
+    """The schedule after the warm-up: `constant`, `linear` or `cosine`."""
     timing: Literal["inclusive", "exclusive", "transformers"] = "inclusive"
-    """With `inclusive`, the last step has the final rate, which may be 0. With `exclusive`, which the generic recipes
-    set, the decay ends just after it. `transformers` is the same, but its warm-up begins with a step at the rate 0.
+    """The decay ends at the last step (`inclusive`) or just after it (`exclusive`). `transformers` is like `exclusive`,
+    but its warm-up begins at the rate 0.
     """
     min_learning_rate_ratio: float = Field(default=0.0, ge=0, le=1)
     """The final learning rate as a fraction of the peak learning rate."""
@@ -267,29 +273,32 @@ TARGET_AUTO_STEPS = 50
 
 class TrainSection(Section):
     epochs: Annotated[float, Field(gt=0)] | Literal["auto"] = 1.0
-    """The number of passes over the records, or over the prompts for online algorithms. `train.steps` overrides it.
-    `auto` trains for one epoch, or for up to 3 if a small data set needs them to reach 50 optimizer steps.
+    """The number of passes over the data, unless `train.steps` is set. `auto` uses up to 3 for a small data set.
+
+    It adds epochs until the run has 50 optimizer steps.
     """
     steps: int | None = Field(default=None, ge=1)
-    """The number of optimizer steps. `auto` trains for one epoch, or for several epochs on a small file."""
+    """The number of optimizer steps.
+
+    `auto` trains for one epoch, or for several epochs on a small file.
+    """
     batch_size: int = Field(default=32, ge=1)
-    """The number of records per optimizer step, summed over all devices. For packed plain text it counts rows of
-    `max_length` tokens. `auto` derives it from the number of records.
+    """The number of records per optimizer step over all devices. For packed plain text, it counts rows of `max_length`
+    tokens.
     """
     micro_batch_tokens: int | Literal["auto"] = DEFAULT_TOKENS
-    """The number of tokens per forward pass. Each batch is split into as many micro-batches as needed (gradient
-    accumulation). `auto` uses as many tokens as the memory estimate allows, up to 65,536. If a step runs out of
-    memory, the value is halved and the step is repeated. On a CPU, the generic recipes lower the default to 256 tokens
-    per thread, or to `data.max_length` if that is more.
+    """The number of tokens per forward pass, which decides the gradient accumulation. `auto` uses as many as fit in
+    memory.
+
+    `auto` stops at 65,536. If a step runs out of memory, the value is halved and the step is repeated. On a CPU, the
+    generic recipes lower the default to 256 tokens per thread, or to `data.max_length` if that is more.
     """
     log_every: int = Field(default=1, ge=1)
     """The number of steps between logged metrics."""
     eval_every: int | None = Field(default=None, ge=1)
-    """The number of steps between evaluations on the held-out data. With null, the model is evaluated only before
-    the first step and after the last.
-    """
+    """The number of steps between evaluations, in addition to those at the start and the end."""
     sample_every: int | None = Field(default=None, ge=1)
-    """The number of steps between example generations. With null, examples are generated only at the end."""
+    """The number of steps between example responses, in addition to those at the start and the end."""
     num_samples: int = Field(default=4, ge=0)
     """The number of prompts for which example responses are generated."""
     save_every: str | int = "10min"
@@ -299,70 +308,70 @@ class TrainSection(Section):
     keep_checkpoints: int = Field(default=2, ge=1)
     """The number of recent checkpoints to keep in addition to the best one."""
     best_metric: str | None = None
-    """The metric that selects the best checkpoint. Prefix it with `-` if lower is better; losses and perplexities
-    need no prefix. Defaults to the algorithm's main metric.
+    """The metric that selects the best checkpoint, instead of the algorithm's main one. Prefix it with `-` if lower is
+    better, except for losses and perplexities.
     """
     save_best: bool = False
     """Save the model from the best checkpoint instead of the last one."""
     shard: Literal["none", "full", "node"] = "none"
-    """How the model is distributed over several processes. With `none`, each has a whole copy. `full` shards it over
-    all of them with FSDP2, and `node` over those of each machine. A generic recipe chooses `full` if nothing else fits.
+    """Shard the model with FSDP2 over all processes (`full`), over those of each machine (`node`), or not at all
+    (`none`).
+
+    A generic recipe chooses `full` if nothing else fits.
     """
     offload_shards: bool = False
-    """Keep the shards of the weights, gradients and optimizer states in host memory, and run the optimizer on the CPU.
-    This needs `train.shard` and at least two processes. It saves GPU memory, but every pass copies the weights.
+    """With `train.shard`, keep the shards in host memory and run the optimizer on the CPU.
+
+    This needs at least two processes. It saves GPU memory, but every pass copies the weights.
     """
     compact_checkpoints: bool | None = None
-    """Use about half the disk space. An old checkpoint is removed before the next one is written, the best one loses
-    its optimizer state, and a finished run keeps one checkpoint fewer. null means: when all weights train on shards.
+    """Use about half the disk space, which is the default when all weights train on shards. An old checkpoint is
+    removed before the next one is written, and the best one loses its optimizer state.
+
+    A finished run also keeps one checkpoint fewer.
     """
     vllm_servers: tuple[str, ...] = ()
-    """For an offline algorithm, the URLs of vLLM servers that sample the previews and the response check. An online
-    algorithm has this setting in its own section.
-    """
+    """For an offline algorithm, the URLs of vLLM servers that sample the previews and the response check."""
     timeout: str = "10min"
     """In a distributed run, how long to wait for an unresponsive process before stopping all of them."""
     early_stopping_patience: int | None = Field(default=None, ge=1)
     """Stop when `best_metric` has not improved for this many evaluations. Requires `train.eval_every`."""
     interventions: tuple[str, ...] | None = None
-    """The changes that Fairlead may make to the reward, loss, learning rate, run length and saved weights.
-    `[]` gives the published algorithm, and a list of names gives those interventions. `[+retention, -reward_bound]`
-    changes the defaults.
+    """Fairlead's additions to the algorithm (docs/guides/interventions.md): a list of names, or changes to the defaults
+    such as `[+retention, -reward_bound]`. `[]` removes them, but keeps the recipe's other settings, such as
+    `ppo.reward_scaling`.
     """
     safeguards: Literal[False, "auto"] = False
-    """The default interventions for the reward and the loss. With `auto`, which the generic recipes set, the errors of
-    a reward model or classifier and the artefacts of a preference loss are corrected. false corrects nothing.
-    """
+    """`auto` enables the default interventions for the reward and the loss, and `false` disables them."""
     retention: bool = False
     """Keep the starting model's behaviour on other prompts, with a KL term on its own responses to them."""
     retention_prompts: str | None = None
-    """A file of prompts on which the behaviour must stay. The default is a built-in list.
-    With a file, `train.retention` defaults to true.
-    """
+    """A file of such prompts, instead of the built-in ones. It enables `train.retention`."""
     retention_weight: float = Field(default=0.3, gt=0)
     """The weight of the retention term, which is in nats per response."""
     retention_tokens: int = Field(default=16, ge=1)
     """The number of tokens at the start of each response that the retention term covers."""
     check_prompts: int = Field(default=MAX_CHECK_PROMPTS, ge=0)
-    """The maximum number of prompts on which the trained model's responses are checked for damage. 0 disables the
-    check, so that the verdict depends on the objective alone.
+    """The maximum number of prompts on which responses are checked for damage. 0 disables the check.
+
+    The verdict then depends on the objective alone.
     """
     metric: str | dict[str, Any] | list[Any] | None = None
-    """Your own test of a response, which decides the verdict and is never trained on. It is `module:function`, a rule
-    or any other form of a reward. The function may also take `(prompt, response)`. Higher is better.
+    """Your own test of a response, which decides the verdict and is never trained on. It is a reward in any form, or a
+    function of `(prompt, response)`. Higher is better.
     """
     judge: str | dict[str, Any] | None = None
-    """Compares the content of the checked responses with the starting model's, for the verdict. It is the URL
-    of an LLM judge, `{judge: URL, model: NAME, rubric: TEXT}`, or a reward that the run does not train on.
+    """Compares the checked responses with the starting model's. It is an LLM judge's URL, `{judge: URL, model: NAME,
+    rubric: TEXT}`, or a reward that the run does not train on.
     """
     select_model: Literal[False, "auto"] = "auto"
-    """With `auto`, a run keeps its weights after each quarter of its steps, so that `fairlead salvage` can select among
-    them after a bad verdict. false saves that disk space, and leaves only the checkpoints and weaker updates to try.
+    """With `auto`, the weights after each quarter of the run are kept for `fairlead salvage`. `false` saves that disk
+    space.
+
+    Only the checkpoints and weaker updates are then left to try.
     """
     accept_defects: tuple[Defect, ...] = ()
-    """Defects that you intend, and that the verdict does not count as damage. For example, use `[declining]` for an
-    assistant that should decline everything outside its subject.
-    """
+    """Defects that you intend, such as `[declining]`, which the verdict does not count as damage."""
 
     def passes(self, steps: int) -> float:
         """Return the number of epochs, given that one epoch has ``steps`` optimizer steps."""
@@ -421,9 +430,7 @@ class TrainSection(Section):
 
 class TrackingSection(Section):
     report_to: tuple[str, ...] = ()
-    """Experiment trackers to log to in addition to metrics.jsonl: `tensorboard`, `wandb`, `trackio`, `mlflow` or
-    `swanlab`.
-    """
+    """Any of `tensorboard`, `wandb`, `trackio`, `mlflow` and `swanlab`."""
     project: str = "fairlead"
     """The project name under which the trackers list the run."""
     console: bool = True
@@ -436,9 +443,12 @@ class Recipe(Section):
     algorithm: str
     """The name of a built-in algorithm, or `module:ATTRIBUTE` for your own."""
     seed: int = Field(default=0, ge=0, lt=2**31)
-    """The random seed for initialisation, the held-out split, the order of the data and sampling."""
+    """The random seed for initialisation, the held-out split, shuffling and sampling."""
     threads: int | None = Field(default=None, ge=1)
-    """The number of CPU threads. Resuming is bit-exact only with the same number. Defaults to PyTorch's choice."""
+    """The number of CPU threads. Resuming is bit-exact only with the same number.
+
+    The default is PyTorch's choice.
+    """
     run: RunSection = RunSection()
     model: ModelSection = ModelSection()
     data: DataSection = DataSection()

@@ -122,10 +122,10 @@ def compare(
             training started from.
         prompts: a file, a prepared folder, a Hub ID, or rows. The first ``num_prompts`` that fit every model are used.
         judge: the URL of an LLM judge, which compares every two responses to a prompt.
-        judge_model: the model that the judge's server should use.
+        judge_model: the name of the judge's model on its server. The default is the first one listed.
         judge_prompt: a file with the judge's prompt, using the placeholders $prompt, $a and $b.
         reward: a reward whose scores decide instead. With neither, the responses are only shown.
-        max_new_tokens, temperature, top_p, seed: how the responses are sampled, in the same way for every model.
+        max_new_tokens, temperature, top_p, seed: how every model samples its responses.
         device: where the models run, such as "cpu" or "cuda". "auto" uses a GPU if there is one.
         out: the folder for the responses, comparison.json and comparison.html. The default is `runs/compared`.
     """

@@ -125,13 +125,13 @@ def evaluate(
         lower_is_better: the names of the rewards that measure something bad, such as toxicity.
         best_of: also measure best-of-N sampling from the reference, ranked by the reward ``best_by`` or the first.
         judge: the URL of an LLM judge, or a `Judge`, that compares the responses with the reference's.
-        judge_model: the model that the judge's server should use.
+        judge_model: the name of the judge's model on its server. The default is the first one listed.
         judge_prompt: a file with the judge's prompt, using the placeholders $prompt, $a and $b.
-        tasks: lm-evaluation-harness tasks, with at most ``task_limit`` examples each.
+        tasks: the tasks of lm-evaluation-harness, with at most ``task_limit`` examples each.
         label: the label or attribute to use of each reward and evaluated reward model that has several.
         tools, environment_factory, agent, max_turns, tool_timeout: let the policies play episodes, as in training. The
             environment's or the agent's own score is measured too. Those of a run are used only if they are passed.
-        max_new_tokens, temperature, top_k, top_p, seed: how the responses are sampled, in the same way for every model.
+        max_new_tokens, temperature, top_k, top_p, seed: how every model samples its responses.
         generation_batch_size: the number of responses that are sampled at once.
         device: where the models run, such as "cpu" or "cuda". "auto" uses a GPU if there is one.
         say: receives each progress message.

@@ -28,25 +28,29 @@ def choose_vllm_share(given: float | None, weight_bytes: int, device_bytes: int)
 
 class GenerationSettings(Section):
     generation_batch_size: int = Field(default=64, ge=1)
-    """Number of responses that are decoded together. It also sets how often a round's samples are saved. In training,
-    `auto` chooses it from the free memory.
+    """Number of responses that are decoded together.
+
+    It also sets how often a round's samples are saved. In training, `auto` chooses it from the free memory.
     """
     num_samples: int = Field(default=1, ge=1)
     """Responses per prompt."""
     engine: Literal["native", "generate", "vllm"] = "native"
-    """Sampling engine: Fairlead's own, transformers' generate (slow, for comparison) or vLLM."""
+    """The sampling engine: Fairlead's own (`native`), transformers' slower `generate`, or `vllm`."""
     vllm_memory_share: float | None = Field(default=None, gt=0, lt=1)
-    """The share of the GPU's memory that engine=vllm uses for its copy of the weights and its cache. null gives it 0.4,
-    or more if the weights need that. It gives that memory back whenever it does not sample.
+    """The share of the GPU's memory that vLLM uses while it samples. The default is 0.4, or more if the weights need
+    it.
     """
     max_new_tokens: int = Field(default=64, ge=1)
     """Maximum number of tokens in a response."""
     min_response_limit: int | None = Field(default=None, ge=1)
     """Sample each response's length limit uniformly between this value and max_new_tokens (TRL's LengthSampler)."""
     min_new_tokens: int = Field(default=0, ge=0)
-    """Minimum number of tokens before EOS. Log-probabilities and KL are computed without the banned tokens."""
+    """Minimum number of tokens before EOS.
+
+    Log-probabilities and KL are computed without the banned tokens.
+    """
     temperature: float = Field(default=1.0, gt=0)
-    """Sampling temperature. Higher values give more varied responses."""
+    """Sampling temperature."""
     top_k: int = Field(default=0, ge=0)
     """Sample from the k most likely tokens; 0 disables this. Log-probabilities and KL are computed over the kept
     tokens.
@@ -54,7 +58,7 @@ class GenerationSettings(Section):
     top_p: float = Field(default=1.0, gt=0, le=1)
     """Sample from the most likely tokens whose probabilities add up to this value; 1 disables this."""
     stop: tuple[str, ...] = ()
-    """Stop strings. A response ends at the first occurrence of any of them."""
+    """Strings at which a response ends."""
 
     @model_validator(mode="after")
     def _check_sampling(self) -> Self:
@@ -95,18 +99,20 @@ class EpisodeSettings(Section):
     tools: tuple[str, ...] = ()
     """Functions that the policy may call, each as `module:function`. They need type hints and a docstring."""
     environment_factory: str | dict[str, str] | None = None
-    """A class or function, as `module:name`, that creates an environment for each episode. Its public methods are
-    tools. With a mapping, each row names its environment in the column `environment`.
+    """A class or function, as `module:name`, that creates an environment for each episode (docs/guides/tools.md).
+
+    Its public methods are tools. With a mapping, each row names its environment in the column `environment`.
     """
     max_turns: int | None = Field(default=None, ge=1)
-    """The most turns that the policy gets in an episode. max_new_tokens always limits the whole episode, including the
-    results of its calls.
+    """The maximum number of turns in an episode. max_new_tokens also limits the whole episode, including tool results.
     """
     tool_timeout: float | None = Field(default=TOOL_TIMEOUT, gt=0)
-    """The seconds that a tool call or an environment's reply may take. A call that takes longer ends its episode."""
+    """The seconds after which a tool call or an environment's reply ends its episode."""
     agent: str | None = None
-    """A function `(row, base_url, api_key)`, as `module:function`, that plays each episode. It calls the policy through
-    an OpenAI-compatible endpoint, and may return the episode's score.
+    """A function, as `module:function`, that plays each episode through an OpenAI-compatible endpoint
+    (docs/guides/agents.md).
+
+    It receives `(row, base_url, api_key)`, and may return the episode's score.
     """
     agent_timeout: float | None = Field(default=AGENT_TIMEOUT, gt=0)
     """The seconds that the agent may spend on an episode, not counting its waits for the policy."""

@@ -22,7 +22,9 @@ class Settings(EpisodeSettings, GenerationSettings):
     student's adapter, which needs no more memory.
     """
     teacher_quantize: QuantizeSection | None = None
-    """Load the teacher in 4 or 8 bits (`4bit` or `8bit`). Requires bitsandbytes."""
+    """Load the teacher in `4bit` or `8bit`. Like `model.quantize`, it has `bits`, `type`, `double_quant` and
+    `compute_dtype`.
+    """
     beta: float = Field(default=1.0, ge=0, le=1)
     """1 minimises the reverse KL, KL(student || teacher), and 0 the forward KL. A value in between gives the
     generalised Jensen-Shannon divergence.

@@ -24,33 +24,33 @@ class LossSettings(LengthSettings):
     """Settings of the DPO losses."""
 
     loss: str | dict[str, float] = "sigmoid"
-    """One loss, or several with weights, such as {sigmoid: 1, sft: 0.5}. See docs/reference/preference-losses.md for
-    the list. sft is the mean negative log-likelihood per token of the chosen responses.
-    """
+    """One loss, or several with weights, such as {sigmoid: 1, sft: 0.5} (docs/reference/preference-losses.md)."""
     beta: float = Field(default=0.1, gt=0)
     """Strength of the KL constraint to the reference model; lower values allow a larger deviation."""
     label_smoothing: float = Field(default=0.0, ge=0, lt=0.5)
-    """Assumed fraction of flipped labels. It turns sigmoid into conservative DPO, and is also used by robust, exo,
-    aot and aot_unpaired.
-    """
+    """Assumed fraction of flipped labels. It turns sigmoid into conservative DPO."""
     divergence: Literal["reverse_kl", "forward_kl", "js", "alpha"] = "reverse_kl"
-    """The f-divergence that keeps the policy close to the reference model (f-DPO). alpha uses `divergence_alpha`."""
+    """The divergence from the reference model (f-DPO)."""
     divergence_alpha: float = Field(default=0.5, gt=0)
-    """The parameter of the alpha-divergence. Only used with divergence=alpha."""
+    """The parameter of divergence=alpha."""
     margin_coef: float = Field(default=0.0, ge=0)
-    """Require a pair's implicit rewards (beta times the log-ratio) to differ by this factor times the pair's margin
-    in the data (ODPO, Amini et al. 2024). 0 ignores margins.
+    """Require a pair's implicit rewards to differ by this factor times its margin in the data (ODPO).
+
+    See Amini et al. 2024. The implicit reward is beta times the log-ratio.
     """
     length_penalty: float = Field(default=0.0, ge=0)
-    """Penalty per token of response length, which stops the policy from learning that longer is better (R-DPO, Park
-    et al. 2024, equation 9).
+    """Penalty per token, which stops the policy from learning that longer is better (R-DPO).
+
+    See Park et al. 2024, equation 9.
     """
     weighting: Literal["none", "wpo"] = "none"
-    """wpo weights each pair by how likely the policy is to generate it (WPO, Zhou et al. 2024)."""
+    """`wpo` weights each pair by how likely the policy is to generate it (Zhou et al. 2024), and `none` weights them
+    equally.
+    """
     discopop_tau: float = Field(default=0.05, gt=0)
     """Temperature with which the discopop loss blends its logistic and exponential parts."""
     measure: tuple[Literal["entropy", "logits"], ...] = ()
-    """Additional metrics to log: the entropy, and the mean logit per token. Each one slows training down."""
+    """Also log the `entropy` or the mean `logits`, which slows training down."""
 
     @property
     def weights(self) -> dict[str, float]:
@@ -101,8 +101,9 @@ class Settings(LossSettings):
     tuning: ClassVar[Tuning] = replace(PAIRWISE, is_contrastive=True, has_likelihood_term=_has_sft_term)
 
     ref_model_sync_steps: int | None = Field(default=None, ge=1)
-    """Update the reference model from the policy every this many steps (TR-DPO, Gorbatovski et al. 2024). This costs
-    a forward pass of the reference at every step. null keeps the reference fixed.
+    """Move the reference model towards the policy at this interval (TR-DPO). The reference is then run at every step.
+
+    See Gorbatovski et al. 2024.
     """
     ref_model_mixup_alpha: float = Field(default=1.0, gt=0, le=1)
     """Weight of the policy when the reference model is updated. It must be 1 with adapters."""

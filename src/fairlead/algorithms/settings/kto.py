@@ -19,8 +19,9 @@ class Settings(Section):
     beta: float = Field(default=0.1, gt=0)
     """Strength of the KL constraint to the reference model; lower values allow a larger deviation."""
     desirable_weight: float = Field(default=1.0, gt=0)
-    """Weight of the desirable responses. Choose the two weights so that the weighted ratio of desirable to
-    undesirable responses is between 1:1 and 4:3. If both are `auto`, they make that ratio 1:1.
+    """Weight of the desirable responses. If both weights are `auto`, the two classes count equally.
+
+    The weighted ratio of desirable to undesirable responses should be between 1:1 and 4:3.
     """
     undesirable_weight: float = Field(default=1.0, gt=0)
     """Weight of the undesirable responses."""

@@ -21,43 +21,40 @@ def _require_ascending(limits: tuple[float, float]) -> tuple[float, float]:
 
 class PolicySettings(Section):
     policy_loss: Literal["ppo", "cispo"] = "ppo"
-    """With ppo, a token whose probability ratio is clipped has no gradient. With cispo (MiniMax 2025), the clipped
-    ratio is a constant weight of the token's log-probability, so every token keeps a gradient.
+    """With `ppo`, a clipped token has no gradient. With `cispo` (MiniMax 2025), every token keeps one.
+
+    CISPO uses the clipped ratio as a constant weight of the token's log-probability.
     """
     clip_range: float | None = Field(default=0.2, gt=0)
-    """Clip the probability ratio between the current policy and the policy at the start of the round to [1 -
-    clip_range, 1 + clip_range]. null disables clipping.
+    """Clip the probability ratio to [1 - clip_range, 1 + clip_range]. null disables clipping.
+
+    The ratio compares the current policy with the one at the start of the round.
     """
     clip_range_high: float | None = Field(default=None, gt=0)
     """A separate upper clipping range (clip-higher in DAPO). null uses clip_range."""
     dual_clip: float | None = Field(default=None, gt=1)
-    """Upper bound on the probability ratio of tokens with a negative advantage (Ye et al. 2020). A typical value is
-    3.
-    """
+    """Upper bound on the probability ratio of tokens with a negative advantage, typically 3 (Ye et al. 2020)."""
     importance_sampling_level: Literal["token", "sequence"] = "token"
-    """Compute the probability ratio per token, or per response with length normalisation (GSPO)."""
+    """Compute the probability ratio per `token`, or per `sequence` with length normalisation (GSPO)."""
     loss_agg_mode: AggMode = "token-mean"
-    """How the loss is averaged. token-mean averages over all tokens (DAPO). seq-mean-token-mean averages each
-    response, then over responses (GRPO). seq-mean-token-sum-norm divides each response's sum by max_new_tokens, then
-    averages over responses (Dr. GRPO). seq-mean-token-sum is the same without that division (RLOO in TRL).
+    """`token-mean` averages the loss over all tokens (DAPO). The others average over responses, after taking each one's
+    mean (`seq-mean-token-mean`, GRPO), sum (`seq-mean-token-sum`), or sum divided by max_new_tokens
+    (`seq-mean-token-sum-norm`, Dr. GRPO).
     """
     entropy_coef: float = Field(default=0.0, ge=0)
     """Coefficient of the entropy bonus."""
     ratio_threshold: float | None = Field(default=10.0, gt=1)
-    """Tokens whose probability ratio exceeds this are masked out of the loss. If the mean ratio of a step exceeds
-    it, the round ends early.
-    """
+    """Tokens with a higher probability ratio are masked out. If a step's mean ratio is higher, the round ends early."""
     target_kl: float | None = Field(default=None, gt=0)
-    """End the round early when `policy/approx_kl`, the KL from the start of the round in nats per token, exceeds
-    this.
-    """
+    """End the round early when `policy/approx_kl` exceeds this."""
     use_kl_loss: bool = False
     """Add the KL penalty to the loss instead of subtracting it from each token's reward."""
     kl_estimator: Literal["k1", "abs", "k2", "k3", "full"] = "k1"
-    """How the KL is estimated at each token. In the reward, use k1 (log policy - log reference), abs (the absolute
-    value of k1), k2 (half its square) or full (the exact sum over the vocabulary). In the loss, use k2 or k3; both
-    are importance-weighted to give the gradient of each token's own KL. Only a KL in the reward accounts for a
-    token's effect on the KL of later tokens.
+    """The KL estimator. In the reward, use `k1` (log policy - log reference), its absolute value `abs`, half its square
+    `k2`, or the exact `full`. In the loss, use `k2` or `k3`.
+
+    In the loss, both are importance-weighted to give the gradient of each token's own KL. Only a KL in the reward
+    accounts for a token's effect on the KL of later tokens.
     """
     kl_coef: float = Field(default=0.05, ge=0)
     """Coefficient of the KL penalty, in reward units per nat of KL to the reference model."""
@@ -99,8 +96,8 @@ class ShapingSettings(Section):
     reward_baseline: float = 0.0
     """Subtracted from every score."""
     reward_scaling: Literal["none", "running", "first", "round"] = "none"
-    """Divide scores by their standard deviation, computed over all rounds so far (running), the first round (first)
-    or the current round (round). kl_coef, reward_clip, reward_baseline and missing_eos_penalty are then in standard
+    """Divide scores by their standard deviation over all rounds so far (`running`), the `first` round or the current
+    `round`. Except with `none`, kl_coef, reward_clip, reward_baseline and missing_eos_penalty are in standard
     deviations.
     """
     reward_center: bool = False
@@ -124,51 +121,65 @@ class MixedSettings(Section):
 
 class SamplingSettings(GenerationSettings):
     reward: RewardSource | None = None
-    """The reward to optimise: a reward run or model folder, a transformers classifier, `module:function` with TRL's
-    or trlX's signature, `rule:NAME`, a URL, an LLM judge with a rubric, or a weighted list of these.
+    """The reward to optimise: a reward model, `module:function`, `rule:NAME`, a URL, an LLM judge, or a weighted list
+    of these (docs/guides/rewards.md).
     """
     eval_rewards: dict[str, RewardSource] = Field(default_factory=dict[str, RewardSource])
-    """Additional rewards, by name, that are logged on the held-out prompts but not optimised. The first one is also
-    used to detect over-optimisation, so a higher score must mean a better response.
+    """Rewards, by name, that are only logged on the held-out prompts. The first also detects over-optimisation, so its
+    higher scores must be better.
     """
     eval_rewards_each_round: bool = False
     """Also log eval_rewards in every round, on one response per prompt."""
     rollout_size: Annotated[int, Field(ge=1)] | Literal["all"] = 128
-    """Prompts per round. all uses every prompt in each round. auto picks enough prompts for 32 to 512 responses."""
+    """Prompts per round, or `all`.
+
+    `auto` picks enough prompts for 32 to 512 responses.
+    """
     epochs: int = Field(default=4, ge=1)
-    """Epochs over each round's responses. A minibatch is train.batch_size prompts with all their responses."""
+    """Epochs over each round, in steps of train.batch_size prompts.
+
+    A minibatch contains all responses to its prompts.
+    """
     reset_optimizer: bool = False
     """Reset the optimizer state at the start of each round."""
     lr_decay_per_round: float = Field(default=1.0, gt=0, le=1)
     """Multiply the learning rate by this factor after each round, in addition to `optim.schedule`."""
     pace: Literal["even", "auto"] = "even"
-    """How an automatic learning rate uses `optim.kl_budget`. `even` spreads the budget over the whole run. So does
-    `auto`, but a run with a verifier may then exceed an automatic budget.
+    """`even` spreads `optim.kl_budget` over the run. With `auto`, a run with a verifier may exceed an automatic budget.
     """
     early_stopping_rounds: int | None = Field(default=None, ge=1)
-    """Stop when the score plateaus: the mean scores of this many rounds are all within the 95 % confidence interval
-    (over prompts) of the round before them, and the newest is not the highest. null disables this.
+    """Stop when the score has not changed measurably for this many rounds.
+
+    Their mean scores must all be within the 95 % confidence interval (over prompts) of the round before them, and the
+    newest must not be the highest.
     """
     stop_when_overoptimised: bool = False
-    """Stop at the first evaluation that finds the reward over-optimised, and save the model from before that point as
-    the final model. Otherwise the run continues, and `fairlead salvage` can recover that model.
+    """Stop when an evaluation finds the reward over-optimised, and save the model from before that point.
+
+    Otherwise the run continues, and `fairlead salvage` can recover that model.
     """
     num_eval_prompts: int = Field(default=64, ge=1)
     """Number of held-out prompts to sample responses for at each evaluation."""
     eval_prompts: tuple[str, ...] = ()
-    """Your own evaluation prompts, used instead of the held-out ones. The mean score of each is written to
-    eval_prompts.jsonl.
+    """A list of evaluation prompts to use instead of the held-out ones.
+
+    The mean score of each is written to eval_prompts.jsonl.
     """
     eval_samples: int = Field(default=1, ge=1)
     """Responses per prompt at each evaluation. auto uses up to 4 when there are few held-out prompts."""
     eval_temperature: float | None = Field(default=None, gt=0)
     """Sampling temperature for evaluation. null uses `temperature`."""
     vllm_servers: tuple[str, ...] = ()
-    """With engine=vllm, the URLs of running `vllm serve` processes, which then do all the sampling. They must be
-    able to read the run directory. `$NAME` stands for the comma-separated URLs in an environment variable.
+    """With engine=vllm, the URLs of `vllm serve` processes that do the sampling and can read the run directory. `$NAME`
+    reads them from an environment variable.
+
+    That variable separates the URLs with commas.
     """
     vllm_server_timeout: float = Field(default=600.0, gt=0)
-    """The seconds for which a server may make no progress, and for which the run waits while no server works."""
+    """The seconds to wait for a server that makes no progress.
+
+    The run also waits this long while no server works.
+    """
 
     @model_validator(mode="after")
     def _check_servers(self) -> Self:
@@ -184,13 +195,15 @@ class SamplingSettings(GenerationSettings):
 class OnlineSettings(EpisodeSettings, PolicySettings, ShapingSettings, SamplingSettings):
     importance_sampling_clip_max: float | None = Field(default=2.0, gt=0)
     """With an engine other than native, each token is weighted by the ratio of the trainer's probability to the
-    sampler's. The weight is capped at this value. null disables the weighting.
+    sampler's, up to this value. null disables the weighting.
     """
     ptx: MixedSettings | None = None
     """Text to train on in addition to the sampled responses (PPO-ptx)."""
     sample_ahead: bool | Annotated[int, Field(ge=0)] = False
-    """Let vllm_servers sample this many rounds ahead of training; true means 1. A response then comes from a policy of
-    up to that many rounds earlier, which the weights of importance_sampling_clip_max correct.
+    """Let vllm_servers sample this many rounds ahead of training; true means 1.
+
+    A response then comes from a policy of up to that many rounds earlier, which the weights of
+    importance_sampling_clip_max correct.
     """
 
     @model_validator(mode="after")
@@ -210,12 +223,14 @@ class OnlineSettings(EpisodeSettings, PolicySettings, ShapingSettings, SamplingS
 
 class GroupSettings(OnlineSettings):
     drop_responses: tuple[Literal["zero_std", "truncated"], ...] = ()
-    """Responses to exclude from training (DAPO). zero_std drops prompts whose responses all have the same score.
-    truncated drops responses that were cut off at their length limit.
+    """Responses to exclude from training (DAPO): `zero_std` for groups with equal scores, and `truncated` for those
+    that were cut off.
     """
     max_refills: int = Field(default=0, ge=0)
-    """Replace the prompts whose responses all have the same score by sampling for others, up to this many times per
-    round (DAPO's dynamic sampling). Such prompts are then not trained on.
+    """Replace the prompts whose responses all have the same score, up to this many times per round (DAPO's dynamic
+    sampling).
+
+    Such prompts are then not trained on.
     """
 
     @model_validator(mode="after")

@@ -23,12 +23,15 @@ class Settings(LossSettings, SamplingSettings, FilterSettings):
     epochs: int = Field(default=1, ge=1)
     """Epochs over each round's pairs. Each step uses train.batch_size pairs."""
     pairs: PairStrategy = "max_min"
-    """Which two responses to a prompt form its pair: the best and the worst (max_min), the best two (max_max), the
-    best and a random other one (max_random), or two random ones (random). Tied responses are skipped.
+    """Pair the best response with the worst (`max_min`), the second best (`max_max`) or a random one (`max_random`), or
+    pair two `random` ones.
+
+    Tied responses are skipped.
     """
     reference: Literal["start", "round"] = "start"
-    """The reference model. start is the model that the run started from. round is the policy at the start of each
-    round, which needs no second model.
+    """The reference is the model at the `start` of the run, or at the start of each `round`.
+
+    round needs no second model.
     """
     missing_eos_penalty: float = Field(default=0.0, ge=0)
     """Subtracted from the score of a response that is truncated at its length limit."""

@@ -14,18 +14,18 @@ from fairlead.config import Section
 
 class ValueSettings(Section):
     backbone: Literal["policy", "adapter", "layers", "model"] = "policy"
-    """The network under the value head. policy shares the policy's forward pass. adapter uses a separate adapter and
-    needs model.adapter. layers uses separate copies of the last `num_layers` layers and needs full fine-tuning.
-    model uses a separate model.
+    """The network under the value head: the `policy`, a separate `adapter` (with LoRA), copies of the last `layers`
+    (with full fine-tuning), or a separate `model`.
     """
     detach: bool = False
     """Do not backpropagate the value loss into the policy's layers."""
     num_layers: int | None = Field(default=None, ge=1)
     """Number of separate layers, with backbone=layers."""
     init_from: Literal["policy", "reward"] = "policy"
-    """Initial weights, with backbone=adapter or backbone=model. policy uses the policy's weights and a zero head.
-    reward uses the adapter and head of a reward model on the same base model. With backbone=model, the reward model
-    may also be fully fine-tuned if it has the policy's architecture and tokenizer.
+    """Initialise a separate adapter or model from the `policy` or from the `reward` model.
+
+    policy uses a zero head. reward uses the adapter and head of a reward model on the same base model. With
+    backbone=model, the reward model may also be fully fine-tuned if it has the policy's architecture and tokenizer.
     """
     warm_up_steps: int = Field(default=0, ge=0)
     """Number of initial steps in which only the value function is trained."""
@@ -50,22 +50,22 @@ class Settings(OnlineSettings):
     gamma: float = Field(default=1.0, ge=0, le=1)
     """Discount factor per token."""
     gae_lambda: float = Field(default=0.95, ge=0, le=1)
-    """The lambda of generalised advantage estimation (GAE). Lower values rely more on the value function."""
+    """The lambda of generalised advantage estimation (GAE)."""
     value_clip_range: float | None = Field(default=0.2, gt=0)
-    """Clip value predictions to within this distance of their values at the start of the round. null disables
-    clipping.
-    """
+    """Clip the change of the value predictions within a round. null disables clipping."""
     value_coef: float = Field(default=0.1, ge=0)
     """Weight of the value loss."""
     whiten_rewards: bool = False
-    """Scale the per-token rewards, including the KL penalty, to unit variance over all tokens of the round. The mean
-    is not subtracted.
+    """Scale the round's per-token rewards, including the KL penalty, to unit variance.
+
+    The mean is not subtracted.
     """
     whiten_advantages: bool = True
     """Normalise advantages to zero mean and unit variance over all tokens of the round."""
     group_baseline: bool = False
-    """With several responses per prompt, subtract their mean score from each. A reward model scores some prompts much
-    higher than others, which a value head learns only in a long run.
+    """With several responses per prompt, subtract their mean score from each.
+
+    A reward model scores some prompts much higher than others, which a value head learns only in a long run.
     """
     value: ValueSettings = ValueSettings()
     """The value model, which predicts the return of each token."""

@@ -27,12 +27,15 @@ class Settings(EpisodeSettings, ShapingSettings, SamplingSettings, SelectSetting
     measure_kl: bool = False
     """Keep a reference model and log the KL to it, without applying a penalty."""
     early_stopping_rounds: int | None = Field(default=3, ge=1)
-    """Stop when the score plateaus: the mean scores of this many rounds are all within the 95 % confidence interval
-    (over prompts) of the round before them, and the newest is not the highest. null disables this.
+    """Stop when the score has not changed measurably for this many rounds.
+
+    Their mean scores must all be within the 95 % confidence interval (over prompts) of the round before them, and the
+    newest must not be the highest.
     """
     teacher: str | None = None
-    """A model that samples instead of the policy: a finished run, a folder or a Hub ID. The policy is trained on its
-    best responses. It may have a different tokenizer and chat template.
+    """A run, folder or Hub ID of a model that samples instead of the policy. It may have another tokenizer.
+
+    The policy is trained on its best responses.
     """
     kl_coef: float = Field(default=0.0, ge=0)
     """Rank responses by score - kl_coef * (log policy - log reference). With 0, no reference model is needed."""

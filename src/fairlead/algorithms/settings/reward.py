@@ -24,45 +24,52 @@ class Settings(Section):
     tuning: ClassVar[Tuning] = Tuning(lambda settings: settings.record_type, Rates(4e-4, 4e-5))
 
     loss: Literal["bradley_terry", "plackett_luce", "regression", "binary"] = "bradley_terry"
-    """bradley_terry trains on pairs, and plackett_luce on whole rankings. regression minimises the squared error to
-    the ratings in the data. binary trains on single responses that are labelled good or bad, so that sigmoid(score)
-    is the probability of being good.
+    """`bradley_terry` trains on pairs, `plackett_luce` on rankings, `regression` on ratings, and `binary` on good and
+    bad responses.
+
+    regression minimises the squared error. With binary, sigmoid(score) is the probability of being good.
     """
     rankings: bool = False
-    """Train on every untied pair of a ranking, instead of only the best against the worst (InstructGPT). All
-    responses to a prompt share one row, and their pairs together have the weight of one pair. plackett_luce,
+    """Train on every untied pair of a ranking, instead of only the best against the worst (InstructGPT).
+
+    All responses to a prompt share one row, and their pairs together have the weight of one pair. plackett_luce,
     regression and attributes always use all responses.
     """
     margin_coef: float = Field(default=0.0, ge=0)
-    """Require a pair's scores to differ by this factor times the pair's margin (Llama 2, equation 2). Margins are in
-    the data's own unit, such as a judge's points. 0 ignores margins.
+    """Require a pair's scores to differ by this factor times its margin in the data (Llama 2).
+
+    See equation 2 of the paper. Margins are in the data's own unit, such as a judge's points.
     """
     label_smoothing: float = Field(default=0.0, ge=0, lt=0.5)
     """Assumed fraction of flipped labels."""
     center_rewards_coefficient: float | None = Field(default=None, ge=0)
-    """Weight of the penalty (chosen + rejected)^2, which keeps the mean score at zero. null means 0.01 for several
-    heads that are trained on comparisons, whose scores must be comparable, and 0 otherwise.
+    """Weight of the penalty (chosen + rejected)^2, which keeps the mean score at zero. The default is 0.01 for several
+    heads, and otherwise 0.
+
+    Several heads need it only if they are trained on comparisons, so that their scores are comparable.
     """
     head_init: Literal["random", "zero"] = "random"
-    """The initial weights of a new score head. A random head gives random scores, which a small data set cannot fully
-    unlearn. The heads of an ensemble are always random, so that they differ. Encoders and reward models that are
-    continued have a head already.
+    """The initial weights of a new score head, `random` or `zero`.
+
+    A random head gives random scores, which a small data set cannot fully unlearn. The heads of an ensemble are always
+    random, so that they differ. Encoders and reward models that are continued have a head already.
     """
     ensemble_size: int | None = Field(default=None, ge=2)
-    """Number of heads in an ensemble on one shared backbone. Each head has its own initialisation and its own
-    bootstrap sample of the pairs or rankings. null trains a single head.
+    """Number of heads in an ensemble on one backbone.
+
+    Each head has its own initialisation and its own bootstrap sample of the pairs or rankings.
     """
     attributes: tuple[str, ...] = ()
-    """Train one head per attribute, such as [helpful, harmless], on rows that have a score for each. Missing scores
-    are ignored.
+    """Train one head per attribute, such as [helpful, harmless].
+
+    Missing scores are ignored.
     """
     attribute_weights: dict[str, float] = Field(default_factory=dict)
-    """Weights for summing the attribute scores into one score. Use a negative weight if lower is better. If empty,
-    the scores are averaged.
+    """Weights for summing the attribute scores, which are otherwise averaged. Use a negative weight if lower is better.
     """
     combine: Literal["mean", "minimum", "mean-minus-disagreement"] = "mean"
-    """How the scores of several heads are combined into one. mean-minus-disagreement subtracts the standard
-    deviation of an ensemble from its mean.
+    """Combine several heads by their `mean`, their `minimum`, or the mean minus the standard deviation
+    (`mean-minus-disagreement`).
     """
 
     @property

@@ -25,8 +25,9 @@ class Settings(SamplingSettings, FilterSettings):
     start_percentile: float = Field(default=0.7, ge=0, lt=1)
     """Fraction of each prompt's responses, those with the lowest scores, that the first epoch of a round excludes."""
     end_percentile: float = Field(default=0.95, ge=0, le=1)
-    """The excluded fraction rises towards this value in equal steps. As in trlX, the last epoch stays one step below
-    it.
+    """The excluded fraction rises towards this value in equal steps.
+
+    As in trlX, the last epoch stays one step below it.
     """
     measure_kl: bool = False
     """Keep a reference model and log the KL to it, without applying a penalty."""

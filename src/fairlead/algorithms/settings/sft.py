@@ -15,10 +15,12 @@ class Settings(Section):
     tuning: ClassVar[Tuning] = Tuning(lambda _: Demonstration)
 
     loss: Literal["nll", "dft"] = "nll"
-    """nll is the usual cross-entropy. dft weights each token's loss by its own detached probability, so that
-    unlikely tokens count less (Wu et al. 2025, equation 9).
+    """`nll` is the usual cross-entropy. `dft` weights each token by its probability (Wu et al. 2025).
+
+    The probability is detached, as in equation 9 of the paper.
     """
     neftune_alpha: float = Field(default=0.0, ge=0)
-    """Add uniform noise of up to alpha / sqrt(tokens * hidden size) to the embeddings during training (NEFTune, Jain
-    et al. 2023). Typical values are 5 to 15.
+    """The strength of NEFTune's noise on the embeddings (Jain et al. 2023), typically 5 to 15.
+
+    The noise is uniform, up to alpha / sqrt(tokens * hidden size).
     """

@@ -23,8 +23,9 @@ class Settings(Section):
     gamma: float = Field(default=1.0, ge=0)
     """Target margin between the chosen and rejected rewards."""
     alpha: float = 0.0
-    """Shape of the reward (AlphaPO). Below 0, the reward rises faster for responses that are already likely. 0 is
-    plain SimPO.
+    """Shape of the reward (AlphaPO); 0 is plain SimPO.
+
+    Below 0, the reward rises faster for responses that are already likely.
     """
     sft_weight: float = Field(default=0.0, ge=0)
     """Weight of an SFT loss (mean negative log-likelihood per token) on the chosen responses (CPO-SimPO)."""

@@ -92,14 +92,20 @@ def run_pipeline(
 ) -> dict[str, Any]:
     """Run the stages of a pipeline that are not up to date, and return its summary.
 
-    ``source`` is a file, the name of a built-in pipeline or a mapping. ``settings`` override its values, as in
-    `train`. Up to ``jobs`` independent stages run concurrently. With ``ranks``, each training stage runs in that many
-    processes, one for each GPU. A stage whose inputs have changed is run again, which replaces its result. If it
-    has a model or a checkpoint, it is first moved to `_replaced/`. With ``overwrite=False``, that is an error.
-    ``folder`` replaces the location that the file gives, and ``say`` receives each progress message.
+    All stages are validated before the first one starts. After a failure or an interruption, the same call resumes.
 
-    All stages are validated before the first one starts. After a failure or an interruption, call the function again
-    to resume. Raises a FairleadError whose message starts with the name of the stage that failed.
+    Args:
+        source: a file, the name of a built-in pipeline, or a mapping.
+        settings: overrides of the recipe, as a mapping with dotted keys or as `key=value` strings.
+        folder: replaces the location that the file gives.
+        jobs: the number of independent stages that run in parallel.
+        ranks: the number of GPUs that train each stage together.
+        say: receives each progress message.
+        overwrite: whether a stage whose inputs have changed is run again, which replaces its result. If it has a model
+            or a checkpoint, it is first moved to `_replaced/`. With False, such a stage is an error.
+
+    Raises:
+        FairleadError: if a stage fails. The message starts with the name of that stage.
     """
     check_ranks(ranks, jobs)
     pipeline = read_pipeline(source, settings, folder)

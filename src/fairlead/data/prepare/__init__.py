@@ -64,13 +64,20 @@ def prepare(
 ) -> dict[str, Any]:
     """Convert the raw data at ``path`` into the folder ``out``, and return its manifest.
 
-    ``kind`` is the name of a data set in KINDS, and ``options`` are specific to it. ``path`` is a file, a folder, a URL
-    or a list of URLs. If it is None, the published files are downloaded from the Hub. Generated data sets take no path.
-    ``text`` adds plain text to the pretraining file. Nothing is done if ``out`` is already up to date, and an
-    interrupted call is resumed. ``seed`` fixes all random choices, and ``say`` receives each progress message.
+    Nothing is done if ``out`` is already up to date, and an interrupted call is resumed.
 
-    Raises ConfigError for an unknown data set or option, or if a file in ``out`` was edited. Raises DataError for an
-    invalid path or row, or if the output cannot be written.
+    Args:
+        kind: a name from `fairlead prepare --list`.
+        path: a file, a folder, a URL or a list of URLs. With None, the published files are downloaded from the Hub.
+            Generated data sets take no path.
+        text: plain text to add to the pretraining file.
+        seed: fixes all random choices.
+        say: receives each progress message.
+        **options: the options of this kind of data.
+
+    Raises:
+        ConfigError: for an unknown data set or option, or if a file in ``out`` was edited.
+        DataError: for an invalid path or row, or if the output cannot be written.
     """
     settings = check_options(kind, options)
     dataset = KINDS[kind]

@@ -29,7 +29,7 @@ def label(
         file: the samples of `fairlead generate`, or rows with a prompt and two responses. Existing labels are ignored.
         judge: an OpenAI-compatible URL.
         rubric: what makes a response better, as a text or the path of a file.
-        judge_model: the model's name at that URL. The default is the first one listed.
+        judge_model: the name of the judge's model on its server. The default is the first one listed.
 
     Returns:
         ``out``, the name of the ``judge``, the number of ``pairs`` written, and the number ``dropped`` by reason.

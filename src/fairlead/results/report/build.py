@@ -52,7 +52,8 @@ def build_report(
             evaluations, or else the first evaluated run.
         studio_url: If set, the page links back to the studio at this URL.
 
-    Raises RunError if a path is not a run directory or if ``before`` is not one of the runs.
+    Raises:
+        RunError: if a path is not a run directory or if ``before`` is not one of the runs.
     """
     paths = [Path(runs)] if isinstance(runs, str | os.PathLike) else [Path(run) for run in runs]
     loaded = read_runs(paths)
