@@ -182,7 +182,8 @@ def _describe_shared_settings(online: list[str], shared: dict[tuple[str, ...], l
     yield "## Online algorithms"
     yield (
         f"The online algorithms are {_join(online)}. Write the settings that they share in the algorithm's own "
-        "section, as in `ppo.temperature`."
+        "section, as in `ppo.temperature`. If an algorithm has another default or meaning for one of them, its "
+        "section below lists it instead."
     )
     for names, rows in shared.items():
         others = [name for name in online if name not in names]
