@@ -6,7 +6,7 @@ The task is that of the recipe imdb-sentiment-gpt2, with a smaller model and sho
 from its generic recipe, so its learning rate is automatic. All have the same adapter, KL budget and number of scored
 responses. One evaluator then measures their checkpoints on the same prompts with the same random numbers. Progress is
 saved in --work, so the same command resumes. The script writes benchmarks/results/reward-kl.json and
-docs/guides/reward-kl.svg.
+benchmarks/methods/reward-kl.svg.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ GROUP_SIZE = 4
 """Responses per prompt for every method except PPO, which samples one."""
 DPO_EPOCHS = 3
 """The online methods train on each response once. DPO repeats its pairs, as its recipe does with small files."""
-CHART = ROOT / "docs" / "guides" / "reward-kl.svg"
+CHART = ROOT / "benchmarks" / "methods" / "reward-kl.svg"
 
 
 class Evaluator:

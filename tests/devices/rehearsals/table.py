@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 from tests.devices.rehearsals.jobs import GB, JOBS, SHARDED_JOBS
 from tests.devices.rehearsals.rehearse import plan_job
 
-GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "memory.md"
+GUIDE = Path(__file__).parents[3] / "benchmarks" / "methods" / "memory.md"
 COLUMNS = ("job", "model", "rows", "GPU", "`max_length`", "tokens per pass", "checkpointing", "peak, GB")
 
 
