@@ -5,8 +5,12 @@
 #
 # Run SFT first, with the adapter settings below:
 #
-#   fairlead train sft model.path=meta-llama/Llama-2-7b-hf model.quantize=4bit
+#   fairlead prepare stack-exchange-paired --out data/stack-exchange-paired
+#   fairlead train sft model.path=meta-llama/Llama-2-7b-hf model.quantize=4bit data.path=data/stack-exchange-paired \
+#     data.template=question-answer data.limit=500000 model.adapter.rank=8 model.adapter.alpha=16 \
+#     "model.adapter.target_modules=[q_proj,v_proj]"
 #   fairlead train dpo-qlora-llama2 model.path=runs/sft
+#   fairlead merge runs/dpo --out merged
 #
 # Hardware: one GPU with 16 GB or more. This recipe has not been run at full size.
 # One GPU of 24 GB: `fairlead train dpo-qlora-llama2`, 8.3 GB estimated.

@@ -7,6 +7,11 @@
 #
 # Data: IMDB reviews (Maas et al. 2011), published for research.
 # Results: docs/walkthroughs/parts-and-memory.md.
+#
+# Differences from the source:
+# - The policy and the reward model have 82 and 67 million parameters. The notes' example has 175 and 6 billion.
+# - The reward is a published sentiment classifier. The notes describe one that is learned from about 50,000 rankings.
+# - Only a LoRA adapter and a value head are trained, instead of all weights or some layers.
 name: parts-and-memory
 seed: 0
 model: distilbert/distilgpt2

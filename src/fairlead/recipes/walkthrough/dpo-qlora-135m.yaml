@@ -6,7 +6,15 @@
 #   fairlead chat runs/dpo-qlora-135m/merged
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# Results and differences from the source: docs/walkthroughs/dpo-qlora.md. dpo-qlora-llama2 has the original settings.
+# Results: docs/walkthroughs/dpo-qlora.md. dpo-qlora-llama2 has the original settings.
+#
+# Differences from the source:
+# - The model is SmolLM2-135M instead of Llama-2-7B, both in nf4.
+# - The adapter is on all linear layers except the output layer. The source adapts the query and value projections.
+# - The pairs come from small sites, with up to 20 per question and a score difference of at least 2. The source uses
+#   lvwerra/stack-exchange-paired, with up to 10 per question.
+# - Titles have up to 48 tokens, and answers up to 400 characters. The source does not state its lengths.
+# - The reference is a second adapter on the same base model. The source loads a second copy of the model.
 name: dpo-qlora-135m
 seed: 0
 model: HuggingFaceTB/SmolLM2-135M

@@ -5,7 +5,18 @@
 #   fairlead pipeline walkthrough/raft-135m data.path=FOLDER_OR_FILE
 #
 # Data: helpful-base/test.jsonl.gz of Anthropic/hh-rlhf (MIT).
-# Results and differences from the source: docs/walkthroughs/raft.md. The recipes in raft/ have the original settings.
+# Results: docs/walkthroughs/raft.md. The recipes in raft/ have the original settings.
+#
+# Differences from the source:
+# - The policy is SmolLM2-135M with LoRA. The source trains all weights of GPT-Neo-2.7B.
+# - The data are 2,352 helpfulness pairs, and the shorter of their prompts. The source has 112,000 helpfulness and
+#   harmlessness pairs.
+# - The reward model is a small encoder. The source's reach an accuracy of 69 % (GPT-Neo-2.7B) and 80 % (LLaMA-7B).
+# - There are 40 rounds of 4 prompts at the automatic learning rate. The source has 20 rounds of 1,024 prompts, with 4
+#   epochs at 2e-5.
+# - Prompts have up to 48 tokens, and responses up to 96. The source's prompts have up to 256.
+# - The reward for '#' is planted. In the source, the symbol spread to half of the responses by itself, while the reward
+#   rose from about 2.7 to 3.4 and distinct-2 fell from 0.39 to 0.22. The scales differ, so compare only the directions.
 name: raft-135m
 seed: 0
 model: HuggingFaceTB/SmolLM2-135M

@@ -6,8 +6,17 @@
 #   fairlead pipeline walkthrough/stackllama-135m data.path=FOLDER_OF_DUMPS
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
-# Results and differences from the source: docs/walkthroughs/stackllama.md. The recipes in stack-llama/ have the
-# original settings.
+# Results: docs/walkthroughs/stackllama.md. The recipes in stack-llama/ have the original settings.
+#
+# Differences from the source:
+# - The model is SmolLM2-135M instead of LLaMA-7B.
+# - SFT trains for one epoch on whole answers, in rows of 176 tokens. The source takes a few thousand steps on
+#   concatenated text, split every 1,024 tokens.
+# - The reward model is a small encoder with far fewer pairs than the source's 100,000.
+# - PPO takes 40 steps. The source's reward levels off after about 1,000, in 20 hours on 24 A100 GPUs.
+# - Responses have up to 128 tokens. The source samples each limit between 32 and 128.
+# - Only the stage `published` has the source's adaptive KL penalty with a target of 6 nats. The others have a fixed
+#   penalty, and a learning rate that is steered to a KL budget.
 name: stackllama-135m
 seed: 0
 model: HuggingFaceTB/SmolLM2-135M
