@@ -2,8 +2,6 @@
 
     make bench NAME=walkthrough ARGS="trlx-sentiment runs/ppo --panel objective/scores,eval/score"
 
-The chart on that page also has `--panel objective/kl,eval/kl --panel rollout/distinct_2`.
-
 This writes benchmarks/results/walkthrough-NAME.json and docs/walkthroughs/NAME.svg, and prints the tables of each
 run: its held-out and test figures, and responses before and after training. It loads no model. The responses are
 those of `fairlead evaluate` if it has been run with a reference, and otherwise those in the run's samples.jsonl.
