@@ -80,6 +80,16 @@ def test_the_alarm_and_the_verdict_share_the_limit_and_the_remedy_for_falling_ch
         assert alarm.fix == {"optim.learning_rate": 1e-4} and format_settings(alarm.fix) in warnings[0]
 
 
+@pytest.mark.parametrize(("share_fallen", "is_reported"), [(0.25, False), (1.0, True)])
+def test_unlearning_a_few_mislabelled_responses_raises_no_alarm(share_fallen, is_reported):
+    history = History(RoundReader(Path("missing")), lambda: FIXED_RATE)
+    metrics = {"logps/chosen_change": -15.0, "logps/chosen_fallen": share_fallen}
+    for _ in range(4):
+        history.add(metrics)
+    rule = next(rule for rule in RULES if rule.name == "chosen_falls")
+    assert bool(rule.check(metrics, history)) is is_reported
+
+
 def test_one_noisy_batch_raises_no_alarm_unless_it_is_far_below_the_limit():
     assert not check_rule("chosen_falls", "logps/chosen_change", [0.0, -1.0, 0.0, -7.0])
     assert check_rule("chosen_falls", "logps/chosen_change", [0.0, -1.0, 0.0, -11.0])

@@ -17,9 +17,11 @@ from tests.results.diagnostics.measurements import (
 from fairlead.results.diagnostics.changes import find_changes
 from fairlead.results.diagnostics.damage import Intent, assess_responses
 from fairlead.results.diagnostics.defects import MIN_SEVERITY, Norms, ParsedResponse, measure_defects
+from fairlead.results.diagnostics.outcome import LengthBaseline
 from fairlead.results.diagnostics.repetition import RepetitionLimit
 from fairlead.results.diagnostics.runs import Run
 from fairlead.results.diagnostics.selection import Check
+from fairlead.results.diagnostics.statistics import Estimate
 from fairlead.results.diagnostics.verdict import judge_model
 from fairlead.results.diagnostics.wording import format_verdict
 
@@ -304,3 +306,18 @@ def test_a_run_is_not_advised_to_move_further_and_to_lower_its_budget(fix, has_l
     logs = {"metrics": [{"step": 1, "steering/kl": 2.0}], "alarms": [{"step": 1, "alarm": "length", "fix": [fix]}]}
     run = Run("run", Path("run"), {}, {}, {}, [], recipe=recipe, **logs)
     assert (judge_model(run, build_row(0, 0), build_row(1, 1), None).limit is not None) == has_limit
+
+
+def test_further_defects_of_the_same_responses_are_named_briefly():
+    cause = judge(build_record(build_responses(affected=32, **LOOP | {"finished": False})))["cause"]
+    assert cause.count("greedy responses") == 1 and "Also, 50% " in cause
+
+
+@pytest.mark.parametrize(("num_tokens", "is_warned"), [(3, False), (60, True)])
+def test_a_model_whose_responses_became_shorter_has_not_learned_that_longer_ones_win(
+    monkeypatch, num_tokens, is_warned
+):
+    baseline = LengthBaseline("longer wins", Estimate(0.9, 0.8, 1.0, n=48), Estimate(0.0, -0.1, 0.1, n=48))
+    monkeypatch.setattr("fairlead.results.diagnostics.verdict.compare_with_length", lambda *_: baseline)
+    record = build_record(build_responses(affected=48, tokens=list(range(num_tokens))))
+    assert any("longer wins" in warning for warning in judge(record)["warnings"]) is is_warned

@@ -16,8 +16,9 @@ if TYPE_CHECKING:
     from fairlead.data.rendering.render import Renderer
 
 NUM_TRIED_RECORDS = 8
-END_CHARACTERS = 120
-"""A long text is shown by this many characters at each of its ends."""
+PROMPT_END_CHARACTERS = 120
+RESPONSE_END_CHARACTERS = 40
+"""A long text is shown by this many characters at each of its ends. Those of a prompt are mostly its template."""
 
 
 def describe_example(renderer: Renderer, records: Sequence[Any]) -> str | None:
@@ -32,7 +33,9 @@ def find_example(renderer: Renderer, records: Iterable[Any]) -> tuple[str | None
     counts = LengthCounts()
     for record in records:
         if parts := _render(renderer, record, counts):
-            first, *responses = [_shorten(_decode(renderer, ids)) for ids in parts if ids]
+            first, *responses = [_decode(renderer, ids) for ids in parts if ids]
+            first = _shorten(first, PROMPT_END_CHARACTERS)
+            responses = [_shorten(response, RESPONSE_END_CHARACTERS) for response in responses]
             return f"{first}, followed by {' or '.join(responses)}" if responses else first, counts
     return None, counts
 
@@ -55,5 +58,5 @@ def _decode(renderer: Renderer, ids: Sequence[int]) -> str:
     return "".join("<image>" if is_image else renderer.tokenizer.decode(list(group)) for is_image, group in groups)
 
 
-def _shorten(text: str) -> str:
-    return repr(text if len(text) <= 2 * END_CHARACTERS else f"{text[:END_CHARACTERS]} ... {text[-END_CHARACTERS:]}")
+def _shorten(text: str, end_length: int) -> str:
+    return repr(text if len(text) <= 2 * end_length else f"{text[:end_length]} ... {text[-end_length:]}")

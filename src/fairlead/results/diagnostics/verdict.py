@@ -28,6 +28,7 @@ from fairlead.results.diagnostics.damage import (
     list_ungraded,
 )
 from fairlead.results.diagnostics.decision import GAINS, Grounds, decide_result, find_gain
+from fairlead.results.diagnostics.defects import DESCRIPTIONS
 from fairlead.results.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.results.diagnostics.drift import list_warnings
 from fairlead.results.diagnostics.heldout import (
@@ -43,6 +44,7 @@ from fairlead.results.diagnostics.outcome import (
     Coverage,
     Figures,
     Learning,
+    LengthBaseline,
     MetricChange,
     ModelFolder,
     Overoptimisation,
@@ -55,7 +57,7 @@ from fairlead.results.diagnostics.overoptimisation import Assessment, assess_run
 from fairlead.results.diagnostics.remedies import Fix, RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, as_text, read_run
 from fairlead.results.diagnostics.selection import Check
-from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS
+from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_change, find_direction
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 
@@ -99,13 +101,23 @@ def judge_model(
     _explain_doubts(run, verdict, doubts)
     verdict.warnings += minor_doubts
 
-    if verdict.length_baseline is not None and verdict.length_baseline.raises_doubt(learning):
-        verdict.warnings.insert(0, f"{verdict.length_baseline.describe()}.")
+    baseline = verdict.length_baseline
+    if baseline is not None and baseline.raises_doubt(learning) and not _defies_length_rule(baseline, check):
+        verdict.warnings.insert(0, f"{baseline.describe()}.")
     if verdict.result in (Result.IMPROVED, Result.UNCHANGED) and not _is_told_to_slow_down(run):
         verdict.limit = RunSettings.of(run).describe_limit(Caller.of(run))
     verdict.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
     verdict.warnings += explain_falling_reward(run)
     return verdict
+
+
+def _defies_length_rule(baseline: LengthBaseline, check: Check | None) -> bool:
+    """Return whether the responses became shorter although the longer ones win, or the reverse."""
+    if check is None or GREEDY not in check.record["model"]:
+        return False
+    before, after = ([each["length"] for each in check.record[side][GREEDY]] for side in ("start", "model"))
+    favoured_direction = 1 if baseline.rule == "longer wins" else -1
+    return find_direction(estimate_change(before, after)) == -favoured_direction
 
 
 def _is_told_to_slow_down(run: Run) -> bool:
@@ -336,9 +348,20 @@ def _is_still_looping(finding: DefectFinding) -> bool:
 
 
 def _describe_largest(findings: list[DefectFinding]) -> str:
-    """Name each defect once, with its largest finding."""
+    """Name each defect once, with its largest finding. Only the first in each set of responses is given in full."""
     largest = {finding.defect: finding for finding in reversed(findings)}
-    return " ".join(finding.describe() for finding in findings if largest[finding.defect] is finding)
+    by_set: dict[str, list[DefectFinding]] = {}
+    for finding in findings:
+        if largest[finding.defect] is finding:
+            by_set.setdefault(finding.responses, []).append(finding)
+
+    sentences: list[str] = []
+    for first, *others in by_set.values():
+        sentences.append(first.describe())
+        if others:
+            shares = (f"{each.after:.0%} {DESCRIPTIONS[each.defect]} ({each.before:.0%} before)" for each in others)
+            sentences.append(f"Also, {', and '.join(shares)}.")
+    return " ".join(sentences)
 
 
 def _describe_responses(check: Check) -> ResponseReport:

@@ -14,7 +14,7 @@ from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text,
 from fairlead.utils.sanitize import escape_control_characters
 
 MAX_EXAMPLE_CHARACTERS = 200
-MAX_BRIEF_CHARACTERS = 100
+MAX_BRIEF_CHARACTERS = 80
 METRIC_LABELS = {"kl": "KL in nats", "length": "length in tokens", "finished": "share of responses that end"}
 COVERAGE_LABELS = {
     GREEDY: "greedy responses",

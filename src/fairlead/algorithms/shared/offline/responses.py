@@ -77,6 +77,7 @@ def pair_metrics(outputs: Outputs, batch: PreferenceBatch, rewards: Tensor) -> M
     if getattr(batch, "reference_logprobs", None) is not None:
         chosen_log_ratios = log_ratios(outputs, batch)[batch.chosen]
         metrics["logps/chosen_change"] = Mean(chosen_log_ratios.sum(), pairs)
+        metrics["logps/chosen_fallen"] = Mean((chosen_log_ratios < 0).sum(), pairs)
     return metrics | token_metrics(outputs, batch)
 
 

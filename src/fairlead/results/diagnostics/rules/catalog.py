@@ -210,6 +210,12 @@ def _check_chosen_likelihood(now: Values, history: History) -> Finding | None:
     mean_loss = -fmean(history.recent["logps/chosen_change"][-4:])
     if min(loss, max(mean_loss, loss / 2)) <= limit:
         return None
+
+    # A few responses with a wrong label can lower the mean a lot, and the policy is right to unlearn them.
+    shares = history.recent.get("logps/chosen_fallen")
+    if shares and fmean(shares[-4:]) <= 0.5:
+        return None
+
     settings = history.settings
     return Finding(
         f"the chosen responses are {loss:.1f} nats less likely than at the start, so the policy "
@@ -259,7 +265,7 @@ RULES: Sequence[Rule] = (
     Rule("ratio", ("policy/ratio",), _check_ratio, explained_by=("sampler_mismatch", "kl_negative")),
     Rule("loss_spike", ("loss",), check_loss, explained_by=("ratio", "phrase"), patience=20),
     Rule("rewards_stuck", ("rewards/chosen", "rewards/rejected", "logps/chosen_change"), _check_stuck_rewards, since=2),
-    # With noisy labels, every batch that has a wrong one would raise it again.
+    # The mean of a small batch is noisy, so the alarm would otherwise clear and be raised again.
     Rule("chosen_falls", ("logps/chosen_change",), _check_chosen_likelihood, patience=NUM_RECENT_VALUES),
     Rule("tools_unused", ("tools/usage",), _check_tool_usage),
     Rule("length", ("rollout/length",), collapse.check_length, explained_by=("phrase",)),
