@@ -15,6 +15,7 @@ from benchmarks.jobs.arena.judge import judge_model
 from benchmarks.jobs.arena.routes import BEFORE, FILE, RESULT, ROUTES, Command, Inputs, build_command
 from benchmarks.jobs.arena.tasks import TASKS, Files, draw_files
 from benchmarks.quality.tasks import Row
+from huggingface_hub.constants import HF_HOME
 
 import fairlead
 from fairlead.data.sources.write import write_jsonl
@@ -46,8 +47,13 @@ def run_trial(name: str, route: str, seed: int, data: Path, work: Path) -> Row:
 
 
 def run_commands(commands: Sequence[Command], folder: Path) -> int:
-    """Return the CPU seconds of the commands, each on one thread. What they print is kept in output.txt."""
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(results_file.BENCHMARKS.parent / "src")}
+    """Return the CPU seconds of the commands, on one thread and with an empty cache. output.txt has what they print."""
+    environment = os.environ | {
+        "OMP_NUM_THREADS": "1",
+        "PYTHONPATH": str(results_file.BENCHMARKS.parent / "src"),
+        "XDG_CACHE_HOME": str(folder / "cache"),
+        "HF_HOME": HF_HOME,
+    }
     began = os.times()
     with (folder / "output.txt").open("w", encoding="utf-8") as output:
         for command in commands:

@@ -80,6 +80,14 @@ def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("settings", "status"), [({}, "omitted"), ({"dpo.beta": 0.2}, "ran")])
+def test_dpo_is_omitted_if_sft_leaves_no_bad_response_and_the_user_has_not_asked_for_it(settings, status):
+    result = align(settings={"sft.train.steps": 30, "sft.optim.learning_rate": 0.1} | settings)
+    assert list_statuses(result.summary) == {"sft": "ran", "dpo": status, "reward": "omitted", "ppo": "omitted"}
+    assert (respond(result), result.summary["verdict"]["result"]) == (KIND, "improved")
+
+
+@pytest.mark.slow
 def test_thumbs_that_are_mostly_bad_teach_the_good_response():
     result = align(lambda number: {"response": COLD if number % 3 else KIND, "label": number % 3 == 0})
     assert list_statuses(result.summary) == {"sft": "ran", "kto": "ran", "reward": "omitted", "ppo": "omitted"}

@@ -53,6 +53,17 @@ def test_a_model_is_placed_by_the_kind_of_response_that_it_writes(good, bad, lab
     assert (unlearned.direction, unlearned.is_start_good, unlearned.is_model_good) == (-1, True, False)
 
 
+@pytest.mark.parametrize(
+    ("flipped", "share_bad", "is_flawless"), [(0.0, 0.0, True), (0.0, 0.1, False), (0.15, 0.0, False)]
+)
+def test_a_model_is_flawless_only_without_a_bad_response_and_if_the_classifier_explains_the_labels(
+    flipped, share_bad, is_flawless
+):
+    good, bad = PREFERENCES["an opening"]
+    check = build_check(bad, lambda rng: bad(rng) if rng.random() < share_bad else good(rng))
+    assert measure_standing(*draw_file(good, bad, flipped=flipped), check).is_flawless is is_flawless
+
+
 def test_a_change_does_not_count_if_the_responses_to_similar_prompts_say_the_opposite():
     good, bad = PREFERENCES["brevity"]
     check = build_check(good, bad)

@@ -15,13 +15,13 @@ from typing import Any
 from fairlead.apps.align.request import Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind
-from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_REWARD_WORKS, KEEP_IF_BETTER
+from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_FLAWED, IF_REWARD_WORKS, KEEP_IF_BETTER
 from fairlead.run.settings.defaults import MAX_EPOCHS, MIN_STEPS, SHORT_RUN_STEPS, choose_batch_size
 from fairlead.types import Labelled
 
 IMITATION = Stage(
     "sft",
-    "SFT imitates the good responses, which is the quickest way to a new form or style.",
+    "SFT imitates the good responses.",
     # Dropout takes a sixth of a step on a CPU, and so short a run does not overfit.
     defaults={"model.adapter.dropout": 0.0},
     conditions={KEEP_IF_BETTER: True},
@@ -36,7 +36,7 @@ def list_ladder(method: str, kind: Kind) -> list[Stage]:
     reason = f"{method.upper()} moves the model away from the bad responses."
     preference = Stage(method, reason, loss, conditions={KEEP_IF_BETTER: True})
 
-    reward_model = build_reward_stage(kind, "Only if the responses still fall short, a reward model is trained.")
+    reward_model = build_reward_stage(kind, "If the responses still fall short, a reward model is trained.")
     ppo = Stage(
         "ppo",
         "If that beats chance and the length rule, PPO improves the model's own responses.",
@@ -45,6 +45,16 @@ def list_ladder(method: str, kind: Kind) -> list[Stage]:
         start=method,
     )
     return [preference, replace(reward_model, conditions={IF_FALLS_SHORT: method}), ppo]
+
+
+def allow_early_end(request: Request, stages: Sequence[Stage]) -> list[Stage]:
+    """Omit the preference loss if imitation leaves it nothing to remove, unless the user has given it settings."""
+    imitation, preference, *others = stages
+    if imitation is not IMITATION or request.by_stage.get(preference.name):
+        return list(stages)
+    reason = f"If bad ones remain, {preference.name.upper()} moves the model away from them."
+    conditions = preference.conditions | {IF_FLAWED: imitation.name}
+    return [imitation, replace(preference, reason=reason, conditions=conditions), *others]
 
 
 def size_ladder(request: Request, stages: Sequence[Stage], records: Sequence[Any]) -> list[Stage]:

@@ -31,6 +31,8 @@ class Decision:
     """Whether the model that later stages continue from has not been shown to respond as the data prefer."""
     has_costly_gain: bool = False
     """Whether the stage was set aside for a side effect, although its held-out objective rose."""
+    is_flawless: bool = False
+    """Whether the stage did no harm, and left no bad response that a later one could remove."""
 
 
 def read_decision(run: Path) -> Decision | None:
@@ -97,7 +99,15 @@ def decide(
     if is_imitation and not direction:
         evidence = "Its responses are not measurably closer to the good ones."
     has_arrived = standing is not None and standing.is_model_good
-    return Decision(is_better=direction > 0 or has_gained, is_worse=False, reason=evidence, falls_short=not has_arrived)
+    # A metric that is not passed or failed can still rise, whatever the classifier finds.
+    is_flawless = verdict.is_usable and measure is not None and measure.is_flawless
+    return Decision(
+        is_better=direction > 0 or has_gained,
+        is_worse=False,
+        reason=evidence,
+        falls_short=not has_arrived,
+        is_flawless=is_flawless,
+    )
 
 
 def describe_decision(decision: Decision) -> str:

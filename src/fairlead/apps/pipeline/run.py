@@ -32,6 +32,7 @@ from fairlead.apps.pipeline.processes import WorkerPool, run_stages
 from fairlead.apps.pipeline.ranks import check_ranks, run_on_ranks
 from fairlead.apps.pipeline.spec import (
     IF_FALLS_SHORT,
+    IF_FLAWED,
     IF_REWARD_WORKS,
     MAKES_FOLDER,
     WRITES_FILE,
@@ -316,8 +317,10 @@ def _explain_unmet(condition: Condition, home: Path) -> str | None:
     """Return why a condition does not hold, or None if it holds."""
     from fairlead.results.diagnostics.doubts import find_reward_failure
 
+    decision = read_decision(home / condition.stage)
+    if condition.key == IF_FLAWED:
+        return "None of the checked responses is a bad one." if decision and decision.is_flawless else None
     if condition.key == IF_FALLS_SHORT:
-        decision = read_decision(home / condition.stage)
         return None if decision is None or decision.falls_short else "The responses are already like the good ones."
 
     failure = find_reward_failure(home / condition.stage)

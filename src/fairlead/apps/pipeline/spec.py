@@ -32,7 +32,8 @@ SEEDLESS = ("merge", "result", "report", "score")
 IF_REWARD_WORKS = "if_reward_works"
 IF_REWARD_FAILS = "if_reward_fails"
 IF_FALLS_SHORT = "if_falls_short"
-CONDITIONS = (IF_REWARD_WORKS, IF_REWARD_FAILS, IF_FALLS_SHORT)
+IF_FLAWED = "if_flawed"
+CONDITIONS = (IF_REWARD_WORKS, IF_REWARD_FAILS, IF_FALLS_SHORT, IF_FLAWED)
 """Keys that make a stage depend on what an earlier one has achieved."""
 KEEP_IF_BETTER = "keep_if_better"
 RUN_NAMES = {"model", "evaluation", "metrics", "samples", "heldout", "alarms"}
@@ -383,7 +384,7 @@ def _pop_condition(spec: dict[str, Any], scope: _Scope, location: str) -> Condit
     runs = {name: stage.name for name, stage in scope.earlier.items() if stage.verb == "train"}
     if str(name) not in runs:
         raise ConfigError(f"{location}: {key}={name!r} is not an earlier train stage", hint=suggest(str(name), runs))
-    if key == IF_FALLS_SHORT and not scope.earlier[str(name)].keep_if_better:
+    if key in (IF_FALLS_SHORT, IF_FLAWED) and not scope.earlier[str(name)].keep_if_better:
         hint = f"add {KEEP_IF_BETTER}: true to {name}"
         raise ConfigError(f"{location}: {key}={name!r} names a stage whose responses are not measured", hint=hint)
     return Condition(key, runs[str(name)])

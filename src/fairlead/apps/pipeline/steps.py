@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json
 from fairlead.apps.pipeline.shared_split import follow_earlier_split
-from fairlead.apps.pipeline.spec import BEGINNING, IF_REWARD_WORKS, PipelineStage, nest, read_pipeline
+from fairlead.apps.pipeline.spec import BEGINNING, IF_FLAWED, IF_REWARD_WORKS, PipelineStage, nest, read_pipeline
 from fairlead.config.files import suggest
 from fairlead.config.resolve import ResolvedRecipe, load_recipe
 from fairlead.errors import ConfigError
@@ -236,8 +236,9 @@ def _list_later_stages(present: PipelineStage) -> list[LaterStage]:
 
     stages = pipeline.numbered_stages
     own, *later = dropwhile(lambda stage: stage.name != present.name, stages)  # `present` may name pinned data.
-    # A reward model is expected to work. Any other condition says that its stage is only a reserve.
-    expected = takewhile(lambda stage: stage.condition is None or stage.condition.key == IF_REWARD_WORKS, later)
+    # A reward model is expected to work, and a model to have flaws. Other conditions mark a stage as a reserve.
+    usual = (IF_REWARD_WORKS, IF_FLAWED)
+    expected = takewhile(lambda stage: stage.condition is None or stage.condition.key in usual, later)
     policies = {pipeline.content["about"]["model"], *(str(stage.folder) for stage in stages)}
 
     def has_same_inputs(stage: PipelineStage) -> bool:

@@ -9,6 +9,7 @@ import numpy as np
 
 from fairlead.results.diagnostics.classifier import Exchange, score_responses
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED, CheckRecord
+from fairlead.results.diagnostics.defects import TOLERANCE
 from fairlead.results.diagnostics.resemblance import compare_resemblance
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
 from fairlead.results.diagnostics.user_metric import MetricRecord, is_pass_or_fail
@@ -32,6 +33,8 @@ class Standing:
     is_share: bool = True
     is_disputed: bool = False
     """Whether the greedy responses have moved the other way, compared with the good responses to similar prompts."""
+    is_flawless: bool = False
+    """Whether the measure covers all that the labels say, and finds no bad response of the model."""
 
     @property
     def direction(self) -> int:
@@ -63,6 +66,7 @@ def measure_by_metric(record: MetricRecord | None) -> Standing | None:
         estimate_change(before, after, prompts),
         subject=f"On greedy and sampled responses, {record['name']}",
         is_share=is_pass_or_fail(record),
+        is_flawless=is_pass_or_fail(record) and all(after),
     )
 
 
@@ -76,15 +80,15 @@ def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], recor
     if not model or is_good.all() or not is_good.any():
         return None
     scores = score_responses(examples, labels, [*start, *model])
-    example_scores, own_scores = np.split(scores, [len(examples)])
 
+    example_scores = scores[: len(examples)]
     good_scores, bad_scores = example_scores[is_good], example_scores[~is_good]
     share_in_order = np.greater.outer(good_scores, bad_scores).mean()
     if share_in_order < MIN_SHARE_IN_ORDER:
         return None
 
-    positions = (own_scores - bad_scores.mean()) / (good_scores.mean() - bad_scores.mean())
-    before, after = np.split(positions.clip(0, 1), 2)
+    positions = (scores - bad_scores.mean()) / (good_scores.mean() - bad_scores.mean())
+    in_file, before, after = np.split(positions.clip(0, 1), [len(examples), len(examples) + len(start)])
     prompts = [each.prompt for each in model]
     change = estimate_change(before, after, prompts)
 
@@ -93,4 +97,10 @@ def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], recor
         record["start"].get(GREEDY, []), record["model"].get(GREEDY, []), record.get("preferred", [])
     )
     is_disputed = resemblance is not None and find_direction(resemblance) * find_direction(change) < 0
-    return Standing(estimate_mean(before, prompts), estimate_mean(after, prompts), change, is_disputed=is_disputed)
+
+    # A row on the wrong side may be bad for a reason that the classifier cannot see, such as a wrong answer.
+    share_misplaced = np.mean((in_file > MIDPOINT) != is_good)
+    is_flawless = bool(share_misplaced < TOLERANCE and after.min() > MIDPOINT)
+
+    means = (estimate_mean(before, prompts), estimate_mean(after, prompts))
+    return Standing(*means, change, is_disputed=is_disputed, is_flawless=is_flawless)
