@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import gc
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import datasets
@@ -225,3 +227,9 @@ def test_an_adapter_that_transformers_added_is_refused(tmp_path: Path) -> None:
             tokenizer=build_tiny_tokenizer(),
             data=PAIRS,
         )
+
+
+@pytest.mark.slow
+def test_a_process_that_has_imported_the_trainer_exits_in_silence():
+    program = "from fairlead.run.start import import_trainer; import_trainer()"
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import sys
 
@@ -18,3 +19,7 @@ def import_trainer() -> None:
         import fairlead.run.train  # noqa: F401
 
         gc.freeze()
+
+    # Triton reports each of its objects that is not collected at exit as a leak, in dozens of lines.
+    if "triton" in sys.modules:
+        atexit.register(gc.unfreeze)
