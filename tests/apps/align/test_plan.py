@@ -193,3 +193,11 @@ def test_a_dry_run_can_save_an_ordinary_pipeline(models, tmp_path, monkeypatch):
     result = CliRunner().invoke(app, ["align", *paths, "--dry-run", "--save-plan", "plan.yaml"])
     assert "fairlead train ppo" in result.stdout and not Path("runs").exists()
     assert [name for name, *_ in resolve_stages("plan.yaml")] == ["sft", "dpo", "reward", "ppo", "result", "report"]
+
+
+@pytest.mark.parametrize(
+    ("model", "settings", "condition"),
+    [("chat", {}, "sft"), ("chat", {"dpo.beta": 0.2}, None), ("chat", {"sft": True}, None), ("base", {}, None)],
+)
+def test_dpo_depends_on_the_flaws_of_an_sft_stage_that_the_plan_has_chosen(plan, model, settings, condition):
+    assert plan("pairs", settings, model)["stages"]["dpo"].get("if_flawed") == condition

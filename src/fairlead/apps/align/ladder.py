@@ -50,7 +50,7 @@ def list_ladder(method: str, kind: Kind) -> list[Stage]:
 def allow_early_end(request: Request, stages: Sequence[Stage]) -> list[Stage]:
     """Omit the preference loss if imitation leaves it nothing to remove, unless the user has given it settings."""
     imitation, preference, *others = stages
-    if imitation is not IMITATION or request.by_stage.get(preference.name):
+    if KEEP_IF_BETTER not in imitation.conditions or request.by_stage.get(preference.name):
         return list(stages)
     reason = f"If bad ones remain, {preference.name.upper()} moves the model away from them."
     conditions = preference.conditions | {IF_FLAWED: imitation.name}
