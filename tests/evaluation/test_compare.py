@@ -5,8 +5,10 @@ from __future__ import annotations
 import inspect
 import json
 import shutil
+import sys
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -111,6 +113,21 @@ def test_scores_of_another_function_with_the_same_name_are_not_reused(runs: Runs
         reward = lambda outputs, value=value: [value] * len(outputs)  # noqa: E731
         result = compare([runs.policy, runs.reference], PROMPTS, reward=reward, out=tmp_path, **SAMPLING)
         assert result.scores == ((value,) * 4,) * 2 and result.decided_by == "<lambda>"
+
+
+def test_saved_responses_are_scored_by_the_present_reward(
+    runs: Runs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def score(reward: Any) -> Any:
+        return compare([runs.policy, runs.reference], PROMPTS, reward=reward, out=tmp_path, **SAMPLING).scores
+
+    by_model = score(runs.reward)
+    monkeypatch.setattr("fairlead.evaluation.compare.load_policy", lambda *_: pytest.fail("loaded again"))
+    assert score(runs.reward) == by_model
+    for value in (1.0, 2.0):
+        module = SimpleNamespace(score=lambda outputs, value=value: [value] * len(outputs))
+        monkeypatch.setitem(sys.modules, "edited_reward", module)
+        assert score("edited_reward:score") == ((value,) * 4,) * 2
 
 
 def test_invalid_comparisons_are_rejected(runs: Runs, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import hashlib
 import itertools
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from fairlead.evaluation.responses import (
     ScoreSource,
     as_text,
     sample_responses,
+    score_responses,
 )
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.results.diagnostics.statistics import Estimate
@@ -41,9 +42,9 @@ from fairlead.results.report.page import render, write
 from fairlead.results.tracking import ProgressLines
 from fairlead.results.tracking.results import RESULTS_FOLDER
 from fairlead.rollout.pairwise_judge import Contest, Judge, create_judge
-from fairlead.rollout.rewards.settings import describe_reward, sources
+from fairlead.rollout.rewards.settings import describe_reward
 from fairlead.run.arguments import Location
-from fairlead.types import Sampling
+from fairlead.types import Rollout, Sampling
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device
 from fairlead.utils.files import atomic_write, is_own_page, refuse_overwrite
@@ -162,15 +163,20 @@ def _compare_runs(
     runs: Sequence[EvaluatedRun], plan: EvaluationPlan, judge: Judge | None, reward: ScoreSource | None, folder: Path
 ) -> Comparison:
     names = tuple(run.name if [r.name for r in runs].count(run.name) == 1 else run.path for run in runs)
-    rows_by_model = [_load_or_sample(run, plan, folder / "answers", reward) for run in runs]
-    texts = tuple(tuple(row["response"] for row in rows) for rows in rows_by_model)
+    responses: list[list[Rollout]] = []
+    scores: list[list[float]] = []
+    for run in runs:
+        responses.append(_load_or_sample(run, plan, folder / "answers"))
+        if reward is not None:
+            scores.append(score_responses(run, plan, SCORE, responses[-1]))
+    texts = tuple(tuple(rollout.text for rollout in rollouts) for rollouts in responses)
     prompt_texts = tuple(as_text(prompt.prompt) for prompt in plan.prompts)
-    if 2 * sum(not row["finished"] for rows in rows_by_model for row in rows) > len(runs) * len(prompt_texts):
+    if 2 * sum(not each.finished for rollouts in responses for each in rollouts) > len(runs) * len(prompt_texts):
         messages.log(f"most responses were cut off after {plan.sampling.max_new_tokens} tokens; see --max-new-tokens")
     outcomes: dict[tuple[int, int], list[Outcome]] = {}
     for a, b in itertools.combinations(range(len(runs)), 2):
         if reward is not None:
-            sides = ([[(row["response"], row["score"])] for row in rows_by_model[model]] for model in (a, b))
+            sides = ([[scored] for scored in zip(texts[model], scores[model], strict=True)] for model in (a, b))
             outcomes[a, b] = compare_by_score(*sides)
         elif judge is not None:
             contests = [*map(Contest, prompt_texts, texts[a], texts[b])]
@@ -182,7 +188,6 @@ def _compare_runs(
     table = np.full((len(prompt_texts), len(runs), len(runs)), np.nan)
     for (a, b), decided in outcomes.items():
         table[[each.prompt for each in decided], a, b] = [each.win for each in decided]
-    scores = [[row.get("score", 0.0) for row in rows] for rows in rows_by_model]
     if judge is not None:
         num_decided = (~np.isnan(table)).sum(2)
         scores = np.where(num_decided, np.nansum(table, 2) / np.maximum(num_decided, 1), 0.5).T.tolist()
@@ -219,25 +224,28 @@ def _open_policies(paths: Sequence[str]) -> list[EvaluatedRun]:
     return runs
 
 
-def _load_or_sample(
-    run: EvaluatedRun, plan: EvaluationPlan, folder: Path, reward: ScoreSource | None
-) -> list[dict[str, Any]]:
-    """Return one row per prompt, reusing the rows of an earlier call with the same model and settings."""
+def _load_or_sample(run: EvaluatedRun, plan: EvaluationPlan, folder: Path) -> list[Rollout]:
+    """Return one response per prompt, reusing those of an earlier call with the same model and settings.
+
+    Scores are not saved, because a reward can change while its name stays the same.
+    """
     prompts = [as_text(prompt.prompt) for prompt in plan.prompts]
-    reward_name = "" if reward is None else describe_reward(reward)
     weights = weights_sha256(run.directory.model if run.is_run else run.path)
-    identity = [run.path, weights, prompts, asdict(plan.sampling), plan.seed, reward_name]
+    identity = [run.path, weights, prompts, asdict(plan.sampling), plan.seed]
     key = hashlib.sha256(json.dumps(identity, default=str).encode("utf-8", "surrogatepass")).hexdigest()[:16]
     path = folder / f"{run.name}-{key}.jsonl"
-    # A function or a loaded model can change while its name stays the same.
-    if path.is_file() and not any(map(callable, sources(reward))):
-        return [json.loads(line) for line in path.read_bytes().splitlines()]
-    sampled = sample_responses(run, plan, load_policy(run, plan.device), draws=1)
+    if path.is_file():
+        return [
+            Rollout(prompt, tuple(row["prompt_ids"]), tuple(row["response_ids"]), (), row["finished"], row["response"])
+            for prompt, row in zip(plan.prompts, map(json.loads, path.read_bytes().splitlines()), strict=True)
+        ]
+
+    rollouts = sample_responses(run, replace(plan, scores={}), load_policy(run, plan.device), draws=1).rollouts
     rows = [
         {"prompt": text, "response": rollout.text, "finished": rollout.finished}
-        | ({"score": sampled.scores[SCORE][i]} if plan.scores else {})
-        for i, (text, rollout) in enumerate(zip(prompts, sampled.rollouts, strict=True))
+        | {"prompt_ids": rollout.prompt_ids, "response_ids": rollout.response_ids}
+        for text, rollout in zip(prompts, rollouts, strict=True)
     ]
     with atomic_write(path) as file:
         file.write("".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows).encode("utf-8", "replace"))
-    return rows
+    return rollouts

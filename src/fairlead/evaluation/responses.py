@@ -200,19 +200,28 @@ def sample_responses(
     ]
     rollouts = [rollout for group in zip(*(each for each, _ in by_sample), strict=True) for rollout in group]
     scores: dict[str, list[float]] = {}
-    for name, source in plan.scores.items():
+    for name in plan.scores:
         if name in rewards:
             values = [fill_missing(scored[name], sampled).values for sampled, scored in by_sample]
             scores[name] = [value for group in zip(*values, strict=True) for value in group]
-            continue
-        reward = plan.opened.get(name) or open_reward(source, renderer, device=plan.device)
-        with plan.progress(f"{run.name}: {name} of responses"):
-            scores[name] = list(reward(rollouts).values)
-        if isinstance(reward, ModelReward | EnsembleReward):
-            plan.opened[name] = reward
-            keys = [(name, index // draws, rollout.text) for index, rollout in enumerate(rollouts)]
-            scores[name] = list(map(plan.scored.setdefault, keys, scores[name]))
+        else:
+            scores[name] = score_responses(run, plan, name, rollouts)
     return SampledRun(run, models, draws, rollouts, scores)
+
+
+def score_responses(run: EvaluatedRun, plan: EvaluationPlan, name: str, rollouts: Sequence[Rollout]) -> list[float]:
+    """Return the scores of the plan's reward ``name``. The responses are ordered by prompt, equally many for each."""
+    renderer = run.renderer(plan.sampling.max_new_tokens)
+    reward = plan.opened.get(name) or open_reward(plan.scores[name], renderer, device=plan.device)
+    with plan.progress(f"{run.name}: {name} of responses"):
+        scores = list(reward(rollouts).values)
+    if not isinstance(reward, ModelReward | EnsembleReward):
+        return scores
+
+    plan.opened[name] = reward
+    draws = len(rollouts) // len(plan.prompts)
+    keys = [(name, index // draws, rollout.text) for index, rollout in enumerate(rollouts)]
+    return list(map(plan.scored.setdefault, keys, scores))
 
 
 def _start_phase(
