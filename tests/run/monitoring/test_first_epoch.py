@@ -11,7 +11,9 @@ from tests.released.resume import stop_after_step
 
 import fairlead
 from fairlead.errors import Terminated
+from fairlead.results.diagnostics.learning import read_learning
 from fairlead.results.diagnostics.wording import format_verdict
+from fairlead.results.tracking import RunDirectory
 
 
 def write_pairs(count, accuracy, seed=0, good="yes"):
@@ -21,7 +23,8 @@ def write_pairs(count, accuracy, seed=0, good="yes"):
 
 
 def train(algorithm, rows, folder, **settings):
-    settings |= {"model.path": None, "model.adapter": None, "model.scratch": SCRATCH, "run.directory": str(folder)}
+    settings = {"model.path": None, "model.scratch": SCRATCH} | settings
+    settings |= {"model.adapter": None, "run.directory": str(folder)}
     settings |= {"data.max_length": 32, "data.template": "plain", "tracking.console": False, "train.num_samples": 0}
     return fairlead.train(algorithm, {"train.batch_size": 32, "train.check_prompts": 0} | settings, data=rows)
 
@@ -42,6 +45,19 @@ def test_the_wrong_labels_of_a_learned_preference_are_listed(algorithm, tmp_path
     assert len(disputed) == 10
     for row in disputed:
         assert row["label"] == (row["response"] == "no") if algorithm == "kto" else row["chosen"] == "no"
+
+
+def test_prompts_that_the_starting_model_was_trained_on_are_not_new(tmp_path):
+    pairs = write_pairs(400, 1.0)
+    rows = [{"prompt": pair["prompt"], "response": pair["chosen"]} for pair in pairs[:200]]
+    settings = {"data.eval_fraction": 0, "train.epochs": 1}
+    sft = train("sft", rows, tmp_path, **settings)
+    settings |= {"model.path": str(sft.path), "model.scratch": None}
+
+    mixed = train("reward", pairs, tmp_path / "mixed", **settings)
+    assert read_learning(RunDirectory(mixed.path)).estimate.n == 100  # The later half of the 200 new prompts.
+    same = train("reward", pairs[:200], tmp_path / "same", **settings)
+    assert read_learning(RunDirectory(same.path)) is None
 
 
 @pytest.mark.slow

@@ -36,6 +36,8 @@ class Prediction(NamedTuple):
     label: bool | None = None
     length: int | None = None
     """The tokens of a labelled response, or how many more the chosen one has. Older versions did not record this."""
+    was_trained: bool = False
+    """Whether an earlier run has trained the starting model on the prompt."""
 
 
 def read_predictions(steps: Iterable[Row]) -> list[list[Prediction]]:
@@ -54,13 +56,13 @@ def read_learning(directory: RunDirectory) -> Learning | None:
 
 
 def assess_learning(
-    steps: Iterable[Sequence[Prediction]], *, starts_at_chance: bool = True, has_disputed: bool = False
+    steps: Sequence[Sequence[Prediction]], *, starts_at_chance: bool = True, has_disputed: bool = False
 ) -> Learning | None:
     """Return None if there are too few new prompts.
 
     Without a reference model, a policy's margins do not start at chance, so only their rise shows learning.
     """
-    seen: set[int] = set()
+    seen = {each.prompt for predictions in steps for each in predictions if each.was_trained}
     unseen: list[Prediction] = []
     for predictions in steps:
         unseen += [each for each in predictions if each.prompt not in seen]
@@ -107,7 +109,7 @@ def assess_learning(
 
 
 def _compare_with_length(predictions: Sequence[Prediction]) -> LengthBaseline | None:
-    _, prompts, values, labels, lengths = zip(*predictions, strict=True)
+    _, prompts, values, labels, lengths, _ = zip(*predictions, strict=True)
     if None in lengths:
         return None
     return measure_length_baseline(values, lengths, prompts, labels=None if None in labels else labels)

@@ -10,6 +10,7 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -17,6 +18,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.responses import log_ratios, response_lengths, response_logprobs
 from fairlead.data.conversations import find_openers
 from fairlead.data.heldout import prompt_key
+from fairlead.data.history import read_history
 from fairlead.data.splits import keyed_hash
 from fairlead.ops.convert import to_list
 from fairlead.results.diagnostics import learning
@@ -118,13 +120,21 @@ class FirstEpoch:
             example = batch.examples[position]
             if math.isfinite(value) and example < len(self._records):
                 prompt = keyed_hash(0, prompt_key(self._openers[example])) >> 16
-                prediction = Prediction(example, prompt, float(f"{value:.4g}"), label, length)
+                was_trained = example in self._trained_examples
+                prediction = Prediction(example, prompt, float(f"{value:.4g}"), label, length, was_trained)
                 predictions.setdefault(example, []).append(prediction)
         return predictions
 
     @cached_property
     def _openers(self) -> Sequence[Any]:
         return find_openers(self._records)
+
+    @cached_property
+    def _trained_examples(self) -> set[int]:
+        """The model may have memorised the preferred responses of these examples, for example in SFT."""
+        if not (history := read_history(self._stage.recipe.model.path)):
+            return set()
+        return set(np.flatnonzero(np.isin(self._stage.identify(self._records), history.trained)).tolist())
 
     def write_disputed(self) -> None:
         """List the rows that the model contradicted most. Its opinion counts only if it has learned the preference."""
