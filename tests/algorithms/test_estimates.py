@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from statistics import stdev
+from typing import Any
+
 import pytest
 import torch
 from torch import Tensor
 
-from fairlead.algorithms import ppo, reinforce, rloo
+from fairlead.algorithms import grpo, ppo, reinforce, rloo
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
 from fairlead.data.rendering.render import Tree
+from fairlead.rollout.buffer import concatenate
 from fairlead.rollout.collect import Experience
 
 LENGTHS = (3, 1, 2, 5)
@@ -74,3 +78,19 @@ def test_rloo_normalizes_over_the_responses_of_the_round(scores: list[float], ex
     advantages = rloo.estimate(experience, Shaper(settings)(experience), settings=settings).tokens["advantages"]
     normalized = torch.tensor(expected) / torch.tensor(expected).std()
     torch.testing.assert_close(torch.stack([row[0] for row in advantages]), normalized)
+
+
+@pytest.mark.parametrize(
+    ("scale", "deviations"), [("group", [stdev([1, 0]), stdev([4, 0, 2])]), ("round", [stdev([1, 0, 4, 0, 2])] * 2)]
+)
+def test_grpo_divides_by_the_deviation_of_the_scored_responses(scale: Any, deviations: list[float]) -> None:
+    trees, tokens = [Tree((5,), ((7,),) * 4)], {"behaviour_logprobs": [torch.zeros(1)] * 4}
+    shares = [
+        Experience(trees, tokens, torch.tensor(scores), torch.ones(4, dtype=torch.bool), unscored=unscored)
+        for scores, unscored in (([1.0, 0.0, 0.5, 0.5], (2, 3)), ([2.0, 4.0, 0.0, 2.0], (0,)))
+    ]
+    experience = Experience.from_tensors(concatenate(shares).tensors())
+    settings = grpo.Settings(num_samples=4, scale=scale, scale_epsilon=0.0)
+    advantages = grpo.estimate(experience, Shaper(settings)(experience), settings=settings).tokens["advantages"]
+    expected = torch.tensor([[0.5, -0.5, 0, 0], [0, 2, -2, 0]]) / torch.tensor(deviations)[:, None]
+    torch.testing.assert_close(torch.cat(list(advantages)), expected.flatten())

@@ -42,10 +42,14 @@ def estimate(
     else:
         rewards = shaped.rewards.sum(1).view(-1, experience.num_samples)
 
-    advantages = group_advantages(rewards, scale=settings.scale == "group", epsilon=settings.scale_epsilon).flatten()
+    # The placeholders of unscored responses would lower the standard deviation, and so enlarge the update.
+    is_scored = experience.is_scored.view_as(rewards)
+    advantages = group_advantages(
+        rewards, scale=settings.scale == "group", epsilon=settings.scale_epsilon, num_scored=is_scored.sum(1)
+    ).flatten()
     if settings.scale in ("round", "per_reward"):
         # One divisor for all prompts does not magnify those whose responses hardly differ.
-        round_std = rewards.std() + settings.scale_epsilon
+        round_std = (rewards[is_scored] if is_scored.sum() > 1 else rewards).std() + settings.scale_epsilon
         advantages = advantages / round_std.clamp(min=1e-8)
     return spread_advantages(advantages, experience, settings)
 

@@ -77,10 +77,12 @@ def leave_one_out(scores: Tensor) -> Tensor:
     return centred * num_samples / (num_samples - 1)
 
 
-def group_advantages(scores: Tensor, *, scale: bool, epsilon: float = 0.0) -> Tensor:
+def group_advantages(scores: Tensor, *, scale: bool, epsilon: float = 0.0, num_scored: Tensor | None = None) -> Tensor:
     """Subtract each prompt's mean from ``scores`` [P, K], and divide by its standard deviation if ``scale``.
 
     ``epsilon`` is added to the divisor. The result is zero for a prompt whose responses all have the same score.
+    If only ``num_scored`` [P] responses have a score and the others have their mean, the standard deviation is that of
+    the real scores.
 
     Shao et al., "DeepSeekMath" (2024), section 4.1.2. Without scaling, this is Dr. GRPO: Liu et al., "Understanding
     R1-Zero-Like Training" (2025).
@@ -90,6 +92,9 @@ def group_advantages(scores: Tensor, *, scale: bool, epsilon: float = 0.0) -> Te
         return centred
 
     std = scores.std(1, keepdim=True)
+    if num_scored is not None:
+        correction = torch.where(num_scored > 1, (scores.shape[1] - 1) / (num_scored - 1), 1.0)
+        std = std * correction.sqrt()[:, None]
     standardised = centred / (std + epsilon).clamp(min=1e-8)
 
     # Equal scores still differ from their rounded mean. Scaling would turn that noise into full-sized advantages.

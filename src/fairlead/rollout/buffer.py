@@ -38,6 +38,8 @@ class Experience:
     """The index of the round."""
     adjustments: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     """[S] terms that the interventions add to the scores, by name."""
+    unscored: tuple[int, ...] = ()
+    """The indices of the responses that no reward could score. Their scores are placeholders."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.tokens, TokenData):
@@ -48,6 +50,11 @@ class Experience:
         """[S] the scores that are optimised. The order of the sum is fixed, so a stored round gives the same bits."""
         names = sorted(self.adjustments, key=lambda name: (name != "reward_bound", name))
         return sum((self.adjustments[name] for name in names), self.scores)
+
+    @property
+    def is_scored(self) -> Tensor:
+        """[S] bool mask of the responses that are not `unscored`."""
+        return ~torch.isin(torch.arange(len(self.scores)), torch.tensor(self.unscored, dtype=torch.long))
 
     @property
     def discarded(self) -> dict[str, float]:
@@ -90,6 +97,7 @@ class Experience:
             **{f"measured/{name}": torch.tensor(value, dtype=torch.float64) for name, value in self.measured.items()},
             **{f"support/{name}": values for name, values in support.items()},
             **_flatten_inserts([inserts for tree in self.trees for inserts in tree.inserts]),
+            **({"unscored": torch.tensor(self.unscored)} if self.unscored else {}),
             "prompt_ids": torch.tensor(list(chain(*prompts))),
             "prompt_lengths": torch.tensor([len(ids) for ids in prompts]),
             "response_ids": torch.tensor(list(chain(*responses))),
@@ -124,6 +132,7 @@ class Experience:
             Support(**support) if (support := with_prefix("support/")) else None,
             {name: float(value) for name, value in with_prefix("measured/").items()},
             adjustments=upgrade_adjustments(with_prefix("adjustment/")),
+            unscored=tuple(tensors["unscored"].tolist()) if "unscored" in tensors else (),
         )
 
 
@@ -167,6 +176,7 @@ def concatenate(parts: Sequence[Experience]) -> Experience:
         },
         _concatenate_supports(parts),
         adjustments={name: torch.cat([part.adjustments[name] for part in parts]) for name in parts[0].adjustments},
+        unscored=tuple((~torch.cat([part.is_scored for part in parts])).nonzero().flatten().tolist()),
     )
 
 

@@ -279,6 +279,7 @@ class Collector:
             torch.tensor([rollout.finished for rollout in rollouts]),
             {name: torch.tensor(values, dtype=torch.float32) for name, values in scores.parts.items()},
             support_of(rollouts),
+            unscored=scores.missing,
         )
         if not self.logprobs:
             return experience
