@@ -1,5 +1,6 @@
 """Tests for the loss mask of conversations with tool calls, reasoning and prefills. Trained text is in «guillemets»."""
 
+import json
 from itertools import groupby
 
 import datasets
@@ -10,6 +11,7 @@ from tests.census.models import build_tokenizer
 
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
+from fairlead.data.sources import read_rows
 from fairlead.rollout.engines.logits import SampledTokens, build_rollout
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows, rows_to_rollouts
@@ -96,6 +98,20 @@ def test_arrow_adds_no_null_arguments_and_json_keeps_its_own(tmp_path):
         == render_with_mask(rows)
     )
     assert render_with_mask([{"messages": [USER_TURN, make_tool_call(a=None)]}]) == ['<u>Q<e><a>«f{"a": null}<e>»']
+
+
+@pytest.mark.parametrize("encode", [list, json.dumps])
+def test_arrow_keeps_the_null_arguments_that_a_tool_requires(encode, tmp_path):
+    def build_row(**arguments):
+        parameters = {"required": list(arguments), "properties": {"a": {"required": ["x"]}}}
+        tools = [{"type": "function", "function": {"name": "f", "parameters": parameters}}]
+        return {"messages": [USER_TURN, make_tool_call(**arguments)], "tools": encode(tools)}
+
+    calls = [{"a": {"x": None}, "b": None}, {"a": {"x": 1, "y": 2}, "c": 3}]
+    table = pyarrow.Table.from_pylist([build_row(**arguments) for arguments in calls])
+    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
+    rows = read_rows(tmp_path / "rows.parquet")
+    assert [row.data["messages"][1]["tool_calls"][0]["function"]["arguments"] for row in rows] == calls
 
 
 def test_the_template_arguments_of_a_row_override_those_of_the_run():
