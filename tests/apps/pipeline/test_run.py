@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,6 +27,7 @@ from fairlead.apps.pipeline.spec import read_pipeline
 from fairlead.config.resolve import flatten
 from fairlead.errors import ConfigError, DataError, FairleadError, Interrupted, RunError
 from fairlead.results.tracking import RunDirectory, tree_sha256
+from fairlead.run.settings.input_hashes import hash_imports
 from fairlead.training.checkpointer import Checkpointer
 
 STAGES = list(PIPELINE["stages"])
@@ -206,6 +208,40 @@ def test_a_changed_reward_function_reruns_the_stages_that_use_it(rerun, tmp_path
     assert rerun(source=source)["evaluation"] == "skipped"
     module.write_text("def length(outputs, **_):\n    return [-len(text) for text in outputs]\n")
     assert rerun(source=source)["evaluation"] == "ran"
+
+
+def test_a_changed_module_reruns_the_stages_whose_function_imports_it(rerun, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "score_parts").mkdir()
+    (tmp_path / "score_parts/__init__.py").write_text("from .signs import SIGN\n")
+    (tmp_path / "score_parts/signs.py").write_text("SIGN = 1\n")
+    (tmp_path / "signed_scores.py").write_text(
+        "import json, torch, score_parts\ndef length(outputs):\n    return [score_parts.SIGN] * len(outputs)\n"
+    )
+    assert list(hash_imports("signed_scores:length")) == ["score_parts/__init__.py", "score_parts/signs.py"]
+
+    source = with_stages(evaluation={"scores": {"score": "signed_scores:length"}}, report=None)
+    assert rerun(source=source)["evaluation"] == "ran"
+    assert rerun(source=source)["evaluation"] == "skipped"
+    (tmp_path / "score_parts/signs.py").write_text("SIGN = -1\n")
+    assert rerun(source=source)["evaluation"] == "ran"
+
+
+@pytest.mark.parametrize(("head", "status"), [("new card", "skipped"), ("offline", "skipped"), ("new rows", "ran")])
+def test_only_new_data_on_the_hub_rerun_a_stage(head, status, rerun, tmp_path, monkeypatch):
+    commits = {"first": ("a", "b"), "new card": ("c", "b"), "new rows": ("a", "c")}
+
+    def dataset_info(_, path, revision=None, **options):
+        blobs = zip(("README.md", "train.jsonl"), commits[revision or head], strict=True)
+        files = [SimpleNamespace(rfilename=name, blob_id=blob) for name, blob in blobs]
+        return SimpleNamespace(sha=revision or head, siblings=files)
+
+    monkeypatch.setattr("huggingface_hub.HfApi.dataset_info", dataset_info)
+    file = tmp_path / "sums/sft/manifest.json"
+    manifest = json.loads(file.read_text())
+    manifest["inputs"]["data.path"] = {"path": "owner/sums", "revision": "first"}
+    file.write_text(json.dumps(manifest))
+    assert rerun(source=with_stages(evaluation=None, report=None))["sft"] == status
 
 
 def test_a_stage_uses_its_own_seed_or_that_of_the_pipeline(tmp_path):

@@ -18,6 +18,7 @@ from fairlead.apps.pipeline.steps import get_report_path
 from fairlead.apps.pipeline.task import Task
 from fairlead.config.resolve import Choices, find_changed_keys, is_within
 from fairlead.data.sources import get_revision, is_labels, pin_revision
+from fairlead.data.sources.hub import has_new_upload
 from fairlead.errors import RunError
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import matches_former_hash, upgrade_plan
@@ -33,6 +34,7 @@ from fairlead.run.settings.identity import (
 )
 from fairlead.run.settings.input_hashes import (
     Entry,
+    hash_imports,
     hash_input,
     iter_texts,
     list_changed_inputs,
@@ -60,6 +62,7 @@ def describe_stage(task: Task, markers: Mapping[str, Marker]) -> dict[str, Any]:
     settings = json.loads(json.dumps(flatten_recipe(drop_free_settings(settings)), default=str))
     settings = _replace_texts(settings, refer_to_stages)
     inputs = {text: digest for key, text in iter_texts(settings) if (digest := _hash_named_input(key, text))}
+    inputs |= {f"{file} (imported by {text})": digest for text in inputs for file, digest in hash_imports(text).items()}
 
     # A report also shows what its runs logged, which may differ between two runs with the same model.
     fields = ("output", "finished") if stage.verb == "report" else ("output",)
@@ -106,11 +109,19 @@ def explain_change(task: Task, marker: Marker, current: Marker) -> str | None:
         return describe_changes(changes)
 
     # These include the files that only a default names.
-    if changed := [name for name, digest in current["inputs"].items() if marker["inputs"].get(name, digest) != digest]:
+    changed = [name for name, digest in current["inputs"].items() if marker["inputs"].get(name, digest) != digest]
+    if changed := changed or _list_new_uploads(task.stage):
         return f"the content of {', '.join(changed)} has changed"
     if changed := find_changed_keys(marker["upstream"], current["upstream"]):
         return f"the result of {', '.join(changed)} has changed"
     return None
+
+
+def _list_new_uploads(stage: PipelineStage) -> list[str]:
+    """Return the Hub data sets whose files differ from those of the revision that a stage's run has read."""
+    entries = read_json(RunDirectory(stage.folder).manifest).get("inputs", {}) if stage.verb == "train" else {}
+    revisions = {entry["path"]: entry["revision"] for entry in entries.values() if "revision" in entry}
+    return [name for name, revision in revisions.items() if not is_labels(name) and has_new_upload(name, revision)]
 
 
 def _find_changed_settings(task: Task, marker: Marker, current: Marker) -> list[Change]:

@@ -81,6 +81,23 @@ def get_hub_revision(name: str) -> str | None:
         return None
 
 
+def has_new_upload(name: str, revision: str) -> bool:
+    """Return whether a data set's files, other than its card, have changed since ``revision``."""
+    from huggingface_hub import HfApi
+
+    def list_files(commit: str) -> set[tuple[str, str | None]]:
+        files = HfApi().dataset_info(HubId.parse(name).path, revision=commit, files_metadata=True).siblings or ()
+        return {(file.rfilename, file.blob_id) for file in files if not file.rfilename.startswith((".", "README"))}
+
+    current = get_hub_revision(name)
+    if current is None or current == revision:
+        return False
+    try:
+        return list_files(revision) != list_files(current)
+    except Exception:  # The Hub raises many exception types. For example, the old commit may have been squashed.
+        return True
+
+
 def could_be_hub_id(name: str) -> bool:
     """Return whether ``name`` has the form of a `HubId` and does not end in the suffix of a data file."""
     name = HubId.parse(name).path

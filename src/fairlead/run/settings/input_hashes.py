@@ -20,6 +20,7 @@ from typing import Any
 from fairlead.data.sources import find_workbook, list_data_files, read_source
 from fairlead.errors import RunError
 from fairlead.results.tracking.upgrade import matches_former_hash
+from fairlead.run.settings.code_hashes import hash_imported_files
 from fairlead.utils.files import combine_hashes, file_sha256, hash_once
 
 MODEL_FILES = (
@@ -55,7 +56,7 @@ editing a comment does not rerun users' finished stages. Change an entry when it
 """
 
 Entry = dict[str, Any]
-"""An input in the manifest: its `path`, and a `sha256`, a `revision` or the hash of a function's `source`."""
+"""An input in the manifest: its `path`, and a `sha256`, a `revision` or a function's `source` and `imports`."""
 
 
 def identify_input(name: str) -> Entry | None:
@@ -70,9 +71,10 @@ def identify_input(name: str) -> Entry | None:
             listed = {"files": files} if len(files) <= MAX_LISTED_FILES else {}
             return {"path": name, "sha256": combine_hashes(files), **listed}
         source = _hash_function(name)
+        imports = hash_imports(name)
     except OSError as error:
         raise RunError(f"{name} cannot be read: {error.strerror}", "check the path and its permissions") from error
-    return None if source is None else {"path": name, "source": source}
+    return None if source is None else {"path": name, "source": source, **({"imports": imports} if imports else {})}
 
 
 def hash_input(name: str) -> str | None:
@@ -113,8 +115,22 @@ def _hash_function(name: str) -> str | None:
         with suppress(AttributeError, OSError, TypeError):
             return hashlib.sha256(inspect.getsource(getattr(sys.modules[module], function)).encode()).hexdigest()
         return None
+    file = _find_source_file(module)
+    return None if file is None else file_sha256(file)
+
+
+def hash_imports(name: str) -> dict[str, str]:
+    """Return the hashes of the user's files that a function's file imports. Any other name has none."""
+    match = _FUNCTION.fullmatch(name)
+    if not match or match[1] == "__main__" or find_workbook(name):  # `train.xlsx:sheet` would import `train.py`.
+        return {}
+    file = _find_source_file(match[1])
+    return {} if file is None else hash_imported_files(file)
+
+
+def _find_source_file(module: str) -> Path | None:
     file = module if module.endswith(".py") else find_module_file(module) or f"{module.replace('.', '/')}.py"
-    return file_sha256(file) if os.path.isfile(file) else None
+    return Path(file) if os.path.isfile(file) else None
 
 
 def find_module_file(module: str) -> Path | None:
@@ -188,4 +204,10 @@ def _name_change(key: str, old: Entry, new: Entry) -> str:
 
 
 def list_edited_functions(old: Mapping[str, Entry], new: Mapping[str, Entry]) -> list[str]:
-    return [entry["path"] for key, entry in new.items() if key in old and old[key].get("source") != entry.get("source")]
+    return [entry["path"] for key, entry in new.items() if key in old and _is_edited(old[key], entry)]
+
+
+def _is_edited(old: Entry, new: Entry) -> bool:
+    """A hash that the old entry lacks does not count, because earlier versions recorded fewer."""
+    before, now = ({"": entry.get("source"), **entry.get("imports", {})} for entry in (old, new))
+    return any(before.get(name) not in (None, digest) for name, digest in now.items())
