@@ -32,7 +32,14 @@ from fairlead.run.cost.show import announce_cost
 from fairlead.run.ending.result import JudgedResult
 from fairlead.run.inputs.command import describe_restart
 from fairlead.run.inputs.data import describe_unpinned, require_prepared
-from fairlead.run.inputs.in_memory import INITIAL_WEIGHTS, ModelReset, fingerprint_rows, mark_finished, remember_start
+from fairlead.run.inputs.in_memory import (
+    INITIAL_WEIGHTS,
+    ModelReset,
+    fingerprint_rows,
+    fingerprint_tokenizer,
+    mark_finished,
+    remember_start,
+)
 from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.loading import own_base
 from fairlead.run.loading.build import LoadedRun, PythonInputs, RunSetup, assemble, load_run
@@ -305,7 +312,7 @@ def _record_plan(
     for note in (*stage.notes, *map(messages.RoutineText, plan.objective)):
         setup.say(note)
 
-    hashes = hashes | fingerprint_rows(stage, setup.inputs)
+    hashes = hashes | fingerprint_rows(stage, setup.inputs) | fingerprint_tokenizer(setup.inputs.tokenizer)
     check_saveable(stage.models, directory.path)
     for line in describe_disk(stage):
         setup.say(line)

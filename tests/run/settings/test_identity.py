@@ -7,13 +7,16 @@ from pathlib import Path
 import pytest
 import yaml
 from tests.apps.align.files import KIND, QUICK, prefer_kind, save_model, write_rows
+from tests.released.resume import stop_after_step
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from typer.testing import CliRunner
 
 import fairlead
 from fairlead.apps.cli import app
-from fairlead.errors import FairleadError, RunError
+from fairlead.errors import FairleadError, RunError, Terminated
+from fairlead.run.settings.code_hashes import hash_code
 from fairlead.run.settings.identity import find_changes
-from fairlead.run.settings.input_hashes import identify_input, list_changed_inputs
+from fairlead.run.settings.input_hashes import identify_input, list_changed_inputs, list_edited_functions
 from fairlead.run.settings.resolve import resolve
 
 SHORT = QUICK | {"train.steps": 2, "train.check_prompts": 0}
@@ -114,3 +117,56 @@ def test_a_command_never_writes_over_the_file_that_it_reads(command):
     result = CliRunner().invoke(app, [*command, "rows.jsonl", "--out", "./rows.jsonl"])
     assert "already exists" in str(result.exception)
     assert Path("rows.jsonl").read_bytes() == rows
+
+
+def test_the_hash_of_a_function_follows_its_code_and_constants_but_not_its_state():
+    source = (
+        "SCALE, calls, log = 2, 0, []\n"
+        "def measure(text): return len(text) * SCALE\n"
+        "def score(outputs, offset=5):\n"
+        "    global calls\n"
+        "    calls += 1\n"
+        "    log.append(calls)\n"
+        "    return [measure(text) + offset for text in outputs]\n"
+    )
+
+    def hash_after_calls(text, num_calls=0):
+        exec(text, namespace := {})
+        for _ in range(num_calls):
+            namespace["score"](["a"])
+        return hash_code([{"function": namespace["score"]}])
+
+    assert hash_after_calls(source) == hash_after_calls(f"# A comment.\n{source}", 3)
+    for old, new in (("= 2", "= 3"), ("len(", "ord("), ("=5", "=6"), ("+ offset", "- offset")):
+        assert hash_after_calls(source.replace(old, new)) != hash_after_calls(source)
+
+
+def test_a_hash_that_an_earlier_version_did_not_record_is_no_edit():
+    new = {"reward": {"path": "my:score", "source": "a", "imports": {"helper.py": "b"}}}
+    for recorded in ({}, {"source": "a"}):
+        assert list_edited_functions({"reward": {"path": "my:score", **recorded}}, new) == []
+    assert list_edited_functions({"reward": new["reward"] | {"imports": {"helper.py": "c"}}}, new) == ["my:score"]
+
+
+def test_a_resumed_call_notices_other_objects():
+    def train(reward, tokenizer, function):
+        settings = SHORT | {"grpo.max_new_tokens": 4}
+        return fairlead.train(
+            "grpo", settings, model="chat", tokenizer=tokenizer, data="rows.jsonl", reward=[reward, function]
+        )
+
+    def count(outputs):
+        return [len(text) for text in outputs]
+
+    reward, other_reward = (AutoModelForSequenceClassification.from_pretrained("chat", num_labels=1) for _ in range(2))
+    tokenizer, other_tokenizer = (AutoTokenizer.from_pretrained("chat") for _ in range(2))
+    other_tokenizer.chat_template = "{# edited #}" + other_tokenizer.chat_template
+    with stop_after_step(1), pytest.raises(Terminated):
+        train(reward, tokenizer, count)
+
+    with pytest.raises(RunError, match="different content of reward"):
+        train(other_reward, tokenizer, count)
+    with pytest.raises(RunError, match="its vocabulary or chat template"):
+        train(reward, other_tokenizer, count)
+    run = train(reward, tokenizer, lambda outputs: [-len(text) for text in outputs])
+    assert "the reward argument was edited during the run" in " ".join(run.summary["verdict"]["warnings"])

@@ -49,6 +49,10 @@ class LoadedReward:
         self._tokenizer = _load_tokenizer(model.name_or_path) if tokenizer is None else tokenizer
         self._max_length = count_usable_positions(model) or 2**20
 
+    @property
+    def model(self) -> torch.nn.Module:
+        return self._model
+
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
         if any(list_digests(rollout.prompt.prompt) for rollout in rollouts):
             raise ConfigError("a loaded reward model cannot read images", hint="pass the path of a reward run")

@@ -19,6 +19,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.data.rendering.jinja import with_system_prompt
 from fairlead.errors import RunError
 from fairlead.models.lora.given import GivenAdapter
 from fairlead.models.roles import Models
@@ -165,6 +166,17 @@ def fingerprint_rows(stage: RunContext, inputs: PythonInputs) -> dict[str, dict[
     if inputs.eval_data is not None:
         entries["eval_data"] = _fingerprint(stage.eval_records)
     return entries
+
+
+def fingerprint_tokenizer(tokenizer: Any) -> dict[str, dict[str, str]]:
+    """Return the manifest's entry for a tokenizer object. Call this after the run has added its own tokens."""
+    if tokenizer is None:
+        return {}
+    template = tokenizer.chat_template
+    if isinstance(template, str):
+        template = with_system_prompt(template, "")  # The run may have removed a saved system prompt.
+    entry = _fingerprint([sorted(tokenizer.get_vocab().items()), template])
+    return {"tokenizer_content": entry | {"path": "its vocabulary or chat template"}}
 
 
 def _fingerprint(records: Iterable[Any]) -> dict[str, str]:

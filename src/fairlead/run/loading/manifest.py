@@ -33,8 +33,11 @@ from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.results.tracking.upgrade import LOADER_VERSION
 from fairlead.rollout.rewards import model_paths
+from fairlead.rollout.rewards.loaded import LoadedReward
+from fairlead.rollout.rewards.settings import sources
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.inputs.environment_rows import MIN_PROBLEMS
+from fairlead.run.settings.code_hashes import hash_code
 from fairlead.run.settings.input_hashes import (
     Entry,
     identify_input,
@@ -85,10 +88,22 @@ def fingerprint_inputs(
     entries |= identify_named_inputs(settings, known=[entry["path"] for entry in entries.values()])
     if given.model is not None:
         entries["model"] = {"path": IN_MEMORY, "sha256": given.model_sha256 or hash_weights(view_base(given))}
-    # These cannot be hashed. Recording them keeps a resumed run from falling back to the recipe's values.
-    for name in (*given.objects, *(["tokenizer"] if given.tokenizer is not None and given.model is None else [])):
-        entries[name] = {"path": IN_MEMORY}
+    # Recording these also keeps a resumed run from falling back to the recipe's values.
+    for name, value in given.objects.items():
+        entries[name] = {"path": IN_MEMORY, "source": hash_code(value)}
+    if weights := _hash_reward_models(given.objects.get("reward")):
+        entries["reward"]["sha256"] = weights
+    if given.tokenizer is not None and given.model is None:
+        entries["tokenizer"] = {"path": IN_MEMORY}
     return entries
+
+
+def _hash_reward_models(reward: Any) -> str | None:
+    """Hash the loaded models of a reward, except one whose weights are offloaded and cannot be read."""
+    parts = [getattr(source, "function", source) for source in sources(reward)]
+    models = [part.model for part in parts if isinstance(part, LoadedReward)]
+    hashes = [hash_weights(model) for model in models if not any(weight.is_meta for weight in model.parameters())]
+    return hashlib.sha256("".join(hashes).encode()).hexdigest() if hashes else None
 
 
 def view_base(given: PythonInputs) -> Any:

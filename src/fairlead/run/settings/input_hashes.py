@@ -19,6 +19,7 @@ from typing import Any
 
 from fairlead.data.sources import find_workbook, list_data_files, read_source
 from fairlead.errors import RunError
+from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.results.tracking.upgrade import matches_former_hash
 from fairlead.run.settings.code_hashes import hash_imported_files
 from fairlead.utils.files import combine_hashes, file_sha256, hash_once
@@ -204,7 +205,8 @@ def _name_change(key: str, old: Entry, new: Entry) -> str:
 
 
 def list_edited_functions(old: Mapping[str, Entry], new: Mapping[str, Entry]) -> list[str]:
-    return [entry["path"] for key, entry in new.items() if key in old and _is_edited(old[key], entry)]
+    edited = [key for key, entry in new.items() if key in old and _is_edited(old[key], entry)]
+    return [f"the {key} argument" if new[key]["path"] == IN_MEMORY else new[key]["path"] for key in edited]
 
 
 def _is_edited(old: Entry, new: Entry) -> bool:
