@@ -112,7 +112,7 @@ def test_the_terminal_the_verdict_the_report_the_studio_and_the_card_state_the_o
     ]
     for text in texts:
         assert "with a likelihood term of weight 1 for the preferred responses (preferred_likelihood)" in text
-        assert "train.interventions=[] gives the published algorithm" in text
+        assert "train.interventions=[] removes all interventions" in text
 
     actions = RunDirectory(run.path).read_jsonl("interventions.jsonl")
     began = [row["intervention"] for row in actions if row["action"] == "became active"]

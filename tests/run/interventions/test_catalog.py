@@ -139,7 +139,7 @@ def test_a_dry_run_states_the_objective():
         "# default. Objective: the loss of dpo (loss=sigmoid, beta=0.1), with a likelihood term for the preferred"
         in text
     )
-    assert text.endswith("train.interventions=[] gives the published algorithm.\n")
+    assert text.endswith("train.interventions=[] removes all interventions.\n")
 
     entries = json.loads(CliRunner().invoke(app, ["train", "dpo", "--dry-run", "--json"]).stdout)
     assert entries["train.interventions"]["chosen"] == ["preferred_likelihood"]

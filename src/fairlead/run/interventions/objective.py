@@ -32,7 +32,7 @@ def describe_objective(job: Job, descriptions: Mapping[str, str]) -> list[str]:
     if others:
         lines.append(f"The run {_join(others)}.")
     if descriptions:
-        lines[-1] += " train.interventions=[] gives the published algorithm."
+        lines[-1] += " train.interventions=[] removes all interventions."
     return lines
 
 
