@@ -325,8 +325,8 @@ class TrainSection(Section):
     This needs at least two processes. It saves GPU memory, but every pass copies the weights.
     """
     compact_checkpoints: bool | None = None
-    """Use about half the disk space, which is the default when all weights train on shards. An old checkpoint is
-    removed before the next one is written, and the best one loses its optimizer state.
+    """Use about half the disk space, which is the default when all weights train on shards. The latest checkpoint
+    stays until the next one is complete, and the best one loses its optimizer state.
 
     A finished run also keeps one checkpoint fewer.
     """
