@@ -95,7 +95,7 @@ def test_the_data_decide_the_stages(plan, rows, settings, stages):
 @pytest.mark.parametrize("model", ["base", "base with a template"])
 def test_a_base_model_gets_sft_first(plan, model):
     recipes = resolve_commands(plan("pairs", model=model))
-    assert [Path(recipe.model.path).name for recipe in recipes.values()] == [model, "sft", "sft", "dpo"]
+    assert [Path(recipe.model.path).name for recipe in recipes.values()] == [model, "sft", model, "dpo"]
     assert "keep_if_better" not in plan("pairs", model=model)["stages"]["sft"]
     assert list_stages(plan("pairs", {"sft": False}, model)) == "dpo reward ppo"
 
@@ -201,3 +201,12 @@ def test_a_dry_run_can_save_an_ordinary_pipeline(models, tmp_path, monkeypatch):
 )
 def test_dpo_depends_on_the_flaws_of_an_sft_stage_that_the_plan_has_chosen(plan, model, settings, condition):
     assert plan("pairs", settings, model)["stages"]["dpo"].get("if_flawed") == condition
+
+
+@pytest.mark.parametrize(
+    ("count", "settings", "sizes"),
+    [(200, {}, (8, 20)), (3000, {}, (36, 20)), (200, {"ppo.rollout_size": 64}, (64, None))],
+)
+def test_the_last_stage_is_a_short_ppo_run_unless_the_user_sizes_it(plan, count, settings, sizes):
+    ppo = plan("pairs", settings, count=count)["stages"]["ppo"]
+    assert (ppo["ppo.rollout_size"], ppo.get("train.steps")) == sizes

@@ -54,9 +54,9 @@ def test_a_model_is_placed_by_the_kind_of_response_that_it_writes(good, bad, lab
 
 
 @pytest.mark.parametrize(
-    ("flipped", "share_bad", "is_flawless"), [(0.0, 0.0, True), (0.0, 0.1, False), (0.15, 0.0, False)]
+    ("flipped", "share_bad", "is_flawless"), [(0.0, 0.0, True), (0.0, 0.2, False), (0.15, 0.0, False)]
 )
-def test_a_model_is_flawless_only_without_a_bad_response_and_if_the_classifier_explains_the_labels(
+def test_a_model_is_flawless_only_without_bad_responses_and_if_the_classifier_explains_the_labels(
     flipped, share_bad, is_flawless
 ):
     good, bad = PREFERENCES["an opening"]

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from fairlead.algorithms.settings.tuning import ROUNDS
 from fairlead.apps.align.request import Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind
@@ -26,7 +27,10 @@ IMITATION = Stage(
     defaults={"model.adapter.dropout": 0.0},
     conditions={KEEP_IF_BETTER: True},
 )
-SIZE_SETTINGS = ("train.steps", "train.epochs", "train.batch_size")
+SIZE_SETTINGS = ("train.steps", "train.epochs", "train.batch_size", "ppo.rollout_size")
+MIN_ROUND_PROMPTS = 8
+MAX_ROUND_PROMPTS = 128
+"""With four responses to each, these are the bounds of an automatic round."""
 
 
 def list_ladder(method: str, kind: Kind) -> list[Stage]:
@@ -44,13 +48,15 @@ def list_ladder(method: str, kind: Kind) -> list[Stage]:
         conditions={IF_REWARD_WORKS: "reward", KEEP_IF_BETTER: True},
         start=method,
     )
-    return [preference, replace(reward_model, conditions={IF_FALLS_SHORT: method}), ppo]
+    # After SFT, the reward model would know the good responses by heart, and its first epoch would prove nothing.
+    return [preference, replace(reward_model, conditions={IF_FALLS_SHORT: method}, start=None), ppo]
 
 
 def allow_early_end(request: Request, stages: Sequence[Stage]) -> list[Stage]:
     """Omit the preference loss if imitation leaves it nothing to remove, unless the user has given it settings."""
     imitation, preference, *others = stages
-    if KEEP_IF_BETTER not in imitation.conditions or request.by_stage.get(preference.name):
+    is_measured = imitation.name == "sft" and KEEP_IF_BETTER in imitation.conditions
+    if not is_measured or request.by_stage.get(preference.name):
         return list(stages)
     reason = f"If bad ones remain, {preference.name.upper()} moves the model away from them."
     conditions = preference.conditions | {IF_FLAWED: imitation.name}
@@ -58,26 +64,32 @@ def allow_early_end(request: Request, stages: Sequence[Stage]) -> list[Stage]:
 
 
 def size_ladder(request: Request, stages: Sequence[Stage], records: Sequence[Any]) -> list[Stage]:
-    """Give imitation and the preference loss fewer steps than each would have alone, unless the user has set a size."""
-    if stages[0].name != "sft":
-        return list(stages)
-    imitation, preference, *others = stages
+    """Give the stages fewer steps than each would have alone, unless the user has set a size."""
+    sizes = {"ppo": _size_ppo(len(records))}
+    if stages[0].name == "sft":
+        imitation, preference, *_ = stages
+        num_good = sum(record.label for record in records) if isinstance(records[0], Labelled) else len(records)
+        if (num_steps := _count_steps(len(records))) < MIN_STEPS:  # A larger file gets its usual single epoch.
+            sizes[preference.name] = {"train.steps": num_steps}
+        if imitation is IMITATION:  # A form is learned early, and the preference loss reads the whole file anyway.
+            sizes["sft"] = {"train.steps": min(_count_steps(num_good), SHORT_RUN_STEPS)}
 
-    num_good = sum(record.label for record in records) if isinstance(records[0], Labelled) else len(records)
-    steps: dict[str, int] = {}
-    if (num_steps := _count_steps(len(records))) < MIN_STEPS:  # A larger file gets its usual single epoch.
-        steps[preference.name] = num_steps
-    if imitation is IMITATION:  # A form is learned early, and the preference loss reads the whole file anyway.
-        steps["sft"] = min(_count_steps(num_good), SHORT_RUN_STEPS)
-
-    def set_steps(stage: Stage) -> Stage:
+    def set_size(stage: Stage) -> Stage:
         own = request.by_stage.get(stage.name, {})
         is_sized = any(key in own or key in request.shared for key in SIZE_SETTINGS)
-        if stage.name not in steps or is_sized or "data.path" in own:
+        if stage.name not in sizes or is_sized or "data.path" in own:
             return stage
-        return replace(stage, defaults=stage.defaults | {"train.steps": steps[stage.name]})
+        return replace(stage, defaults=stage.defaults | sizes[stage.name])
 
-    return [set_steps(imitation), set_steps(preference), *others]
+    return list(map(set_size, stages))
+
+
+def _size_ppo(num_rows: int) -> dict[str, int]:
+    """Return half of the usual rounds, on a quarter of the prompts. Steering makes up for that with a higher rate."""
+    num_prompts = num_rows / 4
+    num_rounds = ROUNDS // 2
+    round_size = min(max(math.ceil(num_prompts / num_rounds), MIN_ROUND_PROMPTS), MAX_ROUND_PROMPTS)
+    return {"ppo.rollout_size": round_size, "train.steps": max(num_rounds, math.ceil(num_prompts / round_size))}
 
 
 def _count_steps(num_rows: int) -> int:

@@ -101,7 +101,7 @@ def _write_pipeline(
     _refuse_unused_settings(request, stages)
 
     names = [stage.name for stage in stages]
-    specs = {stage.name: _build_spec(request, stage, shared, follows_sft="sft" in names) for stage in stages}
+    specs = {stage.name: _build_spec(request, stage, shared, names[:index]) for index, stage in enumerate(stages)}
     specs["result"] = {"result": [name for name in names if name != "reward"]}
     specs["report"] = {"report": names, "title": request.folder.name}
     specs = escape_references(specs, kept=names)
@@ -244,13 +244,12 @@ def _refuse_unused_settings(request: Request, stages: list[Stage]) -> None:
             )
 
 
-def _build_spec(request: Request, stage: Stage, shared: Mapping[str, Any], *, follows_sft: bool) -> dict[str, Any]:
+def _build_spec(request: Request, stage: Stage, shared: Mapping[str, Any], earlier: list[str]) -> dict[str, Any]:
     own = request.by_stage.get(stage.name, {})
     excluded = (*(POLICY_SETTINGS if stage.name == "reward" else ()), *(FILE_SETTINGS if "data.path" in own else ()))
     if "model.path" in own:  # For example, an encoder as the reward model is not quantised like the policy.
         excluded += ("model.quantize", "model.tokenizer", "model.add_tokens", "model.adapter")
     settings = {key: value for key, value in shared.items() if not key.startswith(excluded)}
-    start = stage.start or ("sft" if follows_sft and stage.name != "sft" else None)
-    if start is not None:
-        settings["model.path"] = f"${{{start}}}"
+    if stage.start in earlier:
+        settings["model.path"] = f"${{{stage.start}}}"
     return {"train": stage.name, **stage.defaults, **settings, **stage.settings, **own, **stage.conditions}

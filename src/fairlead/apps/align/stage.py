@@ -19,8 +19,8 @@ class Stage:
     """A setting for all stages overrides these too."""
     conditions: dict[str, Any] = field(default_factory=dict[str, Any])
     """The keys of a pipeline that decide whether the stage runs, and whether its model is kept."""
-    start: str | None = None
-    """The stage whose model it continues. By default, that is SFT if the plan has it."""
+    start: str | None = "sft"
+    """The stage whose model it continues. If the plan has no such stage before it, it starts from the user's model."""
 
 
 def build_reward_stage(kind: Kind, reason: str) -> Stage:

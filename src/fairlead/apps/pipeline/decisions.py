@@ -32,7 +32,7 @@ class Decision:
     has_costly_gain: bool = False
     """Whether the stage was set aside for a side effect, although its held-out objective rose."""
     is_flawless: bool = False
-    """Whether the stage did no harm, and left no bad response that a later one could remove."""
+    """Whether the stage did no harm, and left hardly any bad response that a later one could remove."""
 
 
 def read_decision(run: Path) -> Decision | None:

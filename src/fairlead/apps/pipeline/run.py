@@ -319,7 +319,7 @@ def _explain_unmet(condition: Condition, home: Path) -> str | None:
 
     decision = read_decision(home / condition.stage)
     if condition.key == IF_FLAWED:
-        return "None of the checked responses is a bad one." if decision and decision.is_flawless else None
+        return "Hardly any bad responses are left." if decision and decision.is_flawless else None
     if condition.key == IF_FALLS_SHORT:
         return None if decision is None or decision.falls_short else "The responses are already like the good ones."
 

@@ -9,7 +9,6 @@ import numpy as np
 
 from fairlead.results.diagnostics.classifier import Exchange, score_responses
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED, CheckRecord
-from fairlead.results.diagnostics.defects import TOLERANCE
 from fairlead.results.diagnostics.resemblance import compare_resemblance
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
 from fairlead.results.diagnostics.user_metric import MetricRecord, is_pass_or_fail
@@ -20,6 +19,8 @@ MIN_SHARE_IN_ORDER = 0.75
 
 A weaker one has found only a small part of the preference, and a model can match that part without being good.
 """
+MAX_SHARE_OF_FLAWS = 0.05
+"""A further stage is not worth its time if it could correct no more than this share of the responses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,7 @@ class Standing:
     is_disputed: bool = False
     """Whether the greedy responses have moved the other way, compared with the good responses to similar prompts."""
     is_flawless: bool = False
-    """Whether the measure covers all that the labels say, and finds no bad response of the model."""
+    """Whether the measure covers all that the labels say, and finds hardly any bad response of the model."""
 
     @property
     def direction(self) -> int:
@@ -66,7 +67,7 @@ def measure_by_metric(record: MetricRecord | None) -> Standing | None:
         estimate_change(before, after, prompts),
         subject=f"On greedy and sampled responses, {record['name']}",
         is_share=is_pass_or_fail(record),
-        is_flawless=is_pass_or_fail(record) and all(after),
+        is_flawless=is_pass_or_fail(record) and after.count(0) <= MAX_SHARE_OF_FLAWS * len(after),
     )
 
 
@@ -100,7 +101,7 @@ def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], recor
 
     # A row on the wrong side may be bad for a reason that the classifier cannot see, such as a wrong answer.
     share_misplaced = np.mean((in_file > MIDPOINT) != is_good)
-    is_flawless = bool(share_misplaced < TOLERANCE and after.min() > MIDPOINT)
+    is_flawless = bool(max(share_misplaced, np.mean(after <= MIDPOINT)) <= MAX_SHARE_OF_FLAWS)
 
     means = (estimate_mean(before, prompts), estimate_mean(after, prompts))
     return Standing(*means, change, is_disputed=is_disputed, is_flawless=is_flawless)
