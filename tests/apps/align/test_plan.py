@@ -201,12 +201,3 @@ def test_a_dry_run_can_save_an_ordinary_pipeline(models, tmp_path, monkeypatch):
 )
 def test_dpo_depends_on_the_flaws_of_an_sft_stage_that_the_plan_has_chosen(plan, model, settings, condition):
     assert plan("pairs", settings, model)["stages"]["dpo"].get("if_flawed") == condition
-
-
-@pytest.mark.parametrize(
-    ("count", "settings", "sizes"),
-    [(200, {}, (8, 20)), (3000, {}, (36, 20)), (200, {"ppo.rollout_size": 64}, (64, None))],
-)
-def test_the_last_stage_is_a_short_ppo_run_unless_the_user_sizes_it(plan, count, settings, sizes):
-    ppo = plan("pairs", settings, count=count)["stages"]["ppo"]
-    assert (ppo["ppo.rollout_size"], ppo.get("train.steps")) == sizes

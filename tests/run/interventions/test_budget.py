@@ -16,7 +16,6 @@ from fairlead.run.interventions import budget
         ({"optim.kl_budget": 8}, 900, 10),
         ({"grpo.reward": "runs/reward"}, 40, 2),
         ({"grpo.reward": ["runs/reward", "rule:numeric_answer"]}, 40, 2),
-        ({"grpo.reward": "runs/reward"}, 20, 4),
         ({"grpo.reward": "runs/reward"}, 900, 1),
         ({"grpo.reward": "runs/reward", "optim.kl_budget": 8}, 40, 10),
         ({"grpo.reward": [{"judge": "http://127.0.0.1:1/v1", "rubric": "Be kind."}]}, 40, 10),

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from fairlead.algorithms.settings.tuning import ROUNDS
 from fairlead.apps.align.request import Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind
@@ -27,10 +26,7 @@ IMITATION = Stage(
     defaults={"model.adapter.dropout": 0.0},
     conditions={KEEP_IF_BETTER: True},
 )
-SIZE_SETTINGS = ("train.steps", "train.epochs", "train.batch_size", "ppo.rollout_size")
-MIN_ROUND_PROMPTS = 8
-MAX_ROUND_PROMPTS = 128
-"""With four responses to each, these are the bounds of an automatic round."""
+SIZE_SETTINGS = ("train.steps", "train.epochs", "train.batch_size")
 
 
 def list_ladder(method: str, kind: Kind) -> list[Stage]:
@@ -64,32 +60,26 @@ def allow_early_end(request: Request, stages: Sequence[Stage]) -> list[Stage]:
 
 
 def size_ladder(request: Request, stages: Sequence[Stage], records: Sequence[Any]) -> list[Stage]:
-    """Give the stages fewer steps than each would have alone, unless the user has set a size."""
-    sizes = {"ppo": _size_ppo(len(records))}
-    if stages[0].name == "sft":
-        imitation, preference, *_ = stages
-        num_good = sum(record.label for record in records) if isinstance(records[0], Labelled) else len(records)
-        if (num_steps := _count_steps(len(records))) < MIN_STEPS:  # A larger file gets its usual single epoch.
-            sizes[preference.name] = {"train.steps": num_steps}
-        if imitation is IMITATION:  # A form is learned early, and the preference loss reads the whole file anyway.
-            sizes["sft"] = {"train.steps": min(_count_steps(num_good), SHORT_RUN_STEPS)}
+    """Give imitation and the preference loss fewer steps than each would have alone, unless the user has set a size."""
+    if stages[0].name != "sft":
+        return list(stages)
+    imitation, preference, *others = stages
 
-    def set_size(stage: Stage) -> Stage:
+    num_good = sum(record.label for record in records) if isinstance(records[0], Labelled) else len(records)
+    steps: dict[str, int] = {}
+    if (num_steps := _count_steps(len(records))) < MIN_STEPS:  # A larger file gets its usual single epoch.
+        steps[preference.name] = num_steps
+    if imitation is IMITATION:  # A form is learned early, and the preference loss reads the whole file anyway.
+        steps["sft"] = min(_count_steps(num_good), SHORT_RUN_STEPS)
+
+    def set_steps(stage: Stage) -> Stage:
         own = request.by_stage.get(stage.name, {})
         is_sized = any(key in own or key in request.shared for key in SIZE_SETTINGS)
-        if stage.name not in sizes or is_sized or "data.path" in own:
+        if stage.name not in steps or is_sized or "data.path" in own:
             return stage
-        return replace(stage, defaults=stage.defaults | sizes[stage.name])
+        return replace(stage, defaults=stage.defaults | {"train.steps": steps[stage.name]})
 
-    return list(map(set_size, stages))
-
-
-def _size_ppo(num_rows: int) -> dict[str, int]:
-    """Return half of the usual rounds, on a quarter of the prompts. Steering makes up for that with a higher rate."""
-    num_prompts = num_rows / 4
-    num_rounds = ROUNDS // 2
-    round_size = min(max(math.ceil(num_prompts / num_rounds), MIN_ROUND_PROMPTS), MAX_ROUND_PROMPTS)
-    return {"ppo.rollout_size": round_size, "train.steps": max(num_rounds, math.ceil(num_prompts / round_size))}
+    return [set_steps(imitation), set_steps(preference), *others]
 
 
 def _count_steps(num_rows: int) -> int:

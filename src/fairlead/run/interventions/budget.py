@@ -58,8 +58,7 @@ def choose_max_factor(stage: RunContext, num_rounds: float, *, has_verifier: boo
     factor = MAX_FACTOR * ROUNDS / max(num_rounds, ROUNDS)
     factor = max(1.0, factor)
     if Job(stage.recipe, stage.objects).has_reward_model:
-        # A run with fewer rounds may take larger steps, because they add up to no more than those of a usual one.
-        return min(factor, MAX_REWARD_MODEL_FACTOR * max(1.0, ROUNDS / num_rounds))
+        return min(factor, MAX_REWARD_MODEL_FACTOR)
     return factor
 
 
