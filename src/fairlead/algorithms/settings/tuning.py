@@ -13,6 +13,8 @@ KL_BUDGET = 8.0
 """Nats per response for a short run with short responses."""
 ROUNDS = 40
 """The usual length of an online run. A longer one gets a larger budget."""
+SHORT_RUN_STEPS = 100
+"""The usual length of an offline run on a small file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,10 +24,13 @@ class Rates:
     lora: float
     full: float
     steps_exponent: float = 0.0
+    short_run_steps: int = SHORT_RUN_STEPS
+    """A run with more optimizer steps gets lower rates, by the power `steps_exponent` of the ratio."""
 
 
 LIKELIHOOD = Rates(8e-4, 7.5e-5)
-CONTRASTIVE = Rates(6e-4, 4e-5, 0.5)
+CONTRASTIVE = Rates(6e-4, 4e-5, 0.5, short_run_steps=25)
+"""On pairs that are hard to tell apart, the gradient never fades, so 100 steps at the full rate make responses loop."""
 STEERED = Rates(3e-4, 2e-5, 0.5)
 """The first rates of a run with a KL budget, which steering may raise."""
 

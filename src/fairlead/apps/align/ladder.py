@@ -12,11 +12,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from fairlead.algorithms.settings.tuning import SHORT_RUN_STEPS
 from fairlead.apps.align.request import Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind
 from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_FLAWED, IF_REWARD_WORKS, KEEP_IF_BETTER
-from fairlead.run.settings.defaults import MAX_EPOCHS, MIN_STEPS, SHORT_RUN_STEPS, choose_batch_size
+from fairlead.run.settings.defaults import MAX_EPOCHS, MIN_STEPS, choose_batch_size
 from fairlead.types import Labelled
 
 IMITATION = Stage(

@@ -11,14 +11,12 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from fairlead.algorithms.settings.tuning import CONTRASTIVE, ROUNDS, STEERED, Rates, get_tuning
+from fairlead.algorithms.settings.tuning import CONTRASTIVE, ROUNDS, SHORT_RUN_STEPS, STEERED, Rates, get_tuning
 from fairlead.config import Recipe
 from fairlead.config.automatic import FIXED_AUTO_VALUES, fill_pending, is_pending
 
 BASE_WIDTH = 768
 WIDTH_EXPONENT = 0.8
-SHORT_RUN_STEPS = 100
-"""Runs with more optimizer steps than this get lower learning rates."""
 MIN_STEPS = 60
 MAX_EPOCHS = 3
 """An offline run repeats its data until it reaches one of these."""
@@ -172,7 +170,7 @@ def _choose_learning_rate(recipe: Recipe, rates: Rates, width: int, steps: float
         alpha = adapter.alpha * (math.sqrt(adapter.rank) if adapter.method == "rslora" else 1.0)
         rate = rates.lora * math.sqrt(32 / alpha)
     rate *= (BASE_WIDTH / max(width, 64)) ** WIDTH_EXPONENT
-    rate *= min(1.0, SHORT_RUN_STEPS / steps) ** rates.steps_exponent
+    rate *= min(1.0, rates.short_run_steps / steps) ** rates.steps_exponent
     if "lion" in recipe.optim.name:
         rate /= 5  # Lion's sign updates are larger than Adam's (Chen et al. 2023, section 5).
     return float(f"{rate:.2g}")
