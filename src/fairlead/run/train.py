@@ -205,7 +205,7 @@ def _build_and_train(
         use_matmul_precision(precision),
         toolbox,
         _fit_to_device(loaded, resolved, setup) as stage,
-        announce_cost(stage, resolved.recipe, setup.inputs.later_stages, progress, setup.say) as check_seconds,
+        announce_cost(stage, resolved.recipe, setup.inputs, progress, setup.say) as check_seconds,
     ):
         new_keys = [key for key in resolved.recipe.auto if is_pending(resolved.recipe, key)]
         plan = plan_training(stage, algorithm, setup.inputs, new_keys, partial(make_room, stage, loaded.memory))

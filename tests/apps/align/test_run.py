@@ -72,6 +72,7 @@ def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
 
     lines = [line for line in capsys.readouterr().err.splitlines() if not PROGRESS_LINE.match(line)]
     assert len(" ".join(lines).split()) <= 400 and f"after: {KIND}" in "\n".join(lines)
+    assert sum(line.startswith("estimated time") for line in lines) == 1
 
     for change in ({"build_row": prefer_either}, {"settings": {"dpo.beta": 0.2}}, {"method": "dpo"}):
         with pytest.raises(RunError, match="align-2"):

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from itertools import dropwhile, takewhile
+from itertools import dropwhile, pairwise, takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -223,7 +223,16 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
     run = RunDirectory(stage.folder)
     if read_json(run.summary).get("status") != "finished" or not run.model.is_dir():
         resolved = follow_earlier_split(resolved, stage)
-        run_stage(resolved, PythonInputs(later_stages=_list_later_stages(stage)), folder=run.path)
+        inputs = PythonInputs(later_stages=_list_later_stages(stage), was_estimated=_was_estimated(stage))
+        run_stage(resolved, inputs, folder=run.path)
+
+
+def _was_estimated(present: PipelineStage) -> bool:
+    """Return whether the stage before this one has included it in its estimate of the time."""
+    stages = read_pipeline(present.home / "pipeline.yaml", folder=present.home).numbered_stages
+    before = [previous for previous, stage in pairwise(stages) if stage.name == present.name]
+    expected = [later for previous in before for later in _list_later_stages(previous)]
+    return any(later.name == present.name and later.has_same_inputs for later in expected)
 
 
 def _list_later_stages(present: PipelineStage) -> list[LaterStage]:

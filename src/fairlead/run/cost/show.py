@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -15,7 +15,7 @@ from fairlead.rollout.rewards.settings import RuleSource, is_reward_model
 from fairlead.run.cost.cheaper import LONG_SECONDS, list_cheaper_choices
 from fairlead.run.cost.forecast import SHORT_SECONDS, Forecast, forecast_run
 from fairlead.run.cost.work import Duration
-from fairlead.run.inputs.data import LaterStage
+from fairlead.run.inputs.data import PythonInputs
 from fairlead.training.checkpoint import list_kept_steps
 from fairlead.utils import messages
 
@@ -28,7 +28,7 @@ FORECAST_LISTENER = ContextVar[Callable[[list[str]], object]]("forecast_listener
 def announce_cost(
     stage: RunContext,
     requested: Recipe,
-    later_stages: Sequence[LaterStage],
+    inputs: PythonInputs,
     progress: ProgressLines,
     say: Callable[[str], None],
 ) -> Iterator[float | None]:
@@ -36,7 +36,7 @@ def announce_cost(
 
     Until the steps replace it, a status line gives the time of all phases before them. All ranks must enter together.
     """
-    forecast = forecast_run(stage, requested, later_stages) if stage.recipe.tracking.console else None
+    forecast = forecast_run(stage, requested, inputs.later_stages) if stage.recipe.tracking.console else None
     if forecast is None:
         FORECAST_LISTENER.get()([])
         yield None
@@ -49,7 +49,7 @@ def announce_cost(
         messages.record(f"the time could not be estimated: {describe_error(error)}")
         lines = []
     for line in lines:
-        say(line)
+        say(messages.RoutineText(line) if inputs.was_estimated and not saved_steps else line)
     FORECAST_LISTENER.get()(lines)
 
     own = forecast.own

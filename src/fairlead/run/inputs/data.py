@@ -124,6 +124,8 @@ class PythonInputs:
     first_best_step: int = 0
     """Earlier steps cannot have the best checkpoint."""
     later_stages: Sequence[LaterStage] = ()
+    was_estimated: bool = False
+    """Whether the estimate of an earlier stage has included this run."""
 
 
 def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:

@@ -112,8 +112,8 @@ class _CheckedReward:
             return
         for result in results:
             if result.is_exploitable:
-                warning = f"the policy could exploit the reward {self._probed.name!r}: {result.finding}"
-                messages.warn(f"warning: {warning}\nhint: {result.advice}")
+                messages.warn(f"warning: the policy could exploit the reward {self._probed.name!r}: {result.finding}")
+                messages.log(messages.RoutineText(f"hint: {result.advice}"))
         effects = ", ".join(f"{r.edit.probe} {r.mean:+.2f} [{r.low:.2f}, {r.high:.2f}]" for r in results)
         messages.record(f"probes of the reward {self._probed.name}, in standard deviations: {effects or 'no change'}")
 
