@@ -89,6 +89,15 @@ def test_dpo_is_omitted_if_sft_leaves_no_bad_response_and_the_user_has_not_asked
 
 
 @pytest.mark.slow
+def test_a_doubt_about_the_sft_model_is_settled_only_once_that_is_the_result(monkeypatch):
+    monkeypatch.setattr("fairlead.results.diagnostics.damage._needs_more_responses", lambda *_: True)
+    result = align(settings={"sft.train.steps": 30, "sft.optim.learning_rate": 0.1})
+    checks = [RunDirectory(folder).read_json("response_check.json") for folder in (result.path / "sft", result.path)]
+    assert [len(check["model"]["greedy"]) for check in checks] == [16, 32]
+    assert (result.summary["model_stage"], result.verdict["result"]) == ("sft", "improved")
+
+
+@pytest.mark.slow
 def test_thumbs_that_are_mostly_bad_teach_the_good_response():
     result = align(lambda number: {"response": COLD if number % 3 else KIND, "label": number % 3 == 0})
     assert list_statuses(result.summary) == {"sft": "ran", "kto": "ran", "reward": "omitted", "ppo": "omitted"}

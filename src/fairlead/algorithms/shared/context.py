@@ -84,6 +84,8 @@ class RunContext[S: BaseModel = BaseModel]:
     """
     probes_reward: bool = True
     """Whether to probe a reward model for weaknesses. A context that only evaluates a finished run does not."""
+    is_provisional: bool = False
+    """Whether a later stage will probably replace the model. Its check then reads no further responses in a doubt."""
 
     # --- what an algorithm reports while it prepares its data ---
     counts: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])

@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from fairlead.apps.pipeline.decisions import choose_chain, read_decision
-from fairlead.apps.pipeline.markers import list_subject_runs, read_omitted
+from fairlead.apps.pipeline.markers import list_subject_runs, read_json, read_omitted
 from fairlead.apps.pipeline.spec import IF_REWARD_WORKS, PipelineStage, read_pipeline
 from fairlead.data import history
 from fairlead.errors import FairleadError, Interrupted, RunError, describe_error
@@ -99,7 +99,7 @@ def _judge_chain(
     """Return the verdict on the last run against the first one's start, and the responses if they were sampled anew."""
     from fairlead.run.afterwards.chain import judge_against
 
-    if len(runs) == 1:
+    if len(runs) == 1 and not read_json(runs[0] / damage.FILE_NAME).get("is_cut_short"):
         return _combine_verdicts(runs, metric), None
 
     origin = _find_origin(runs)
@@ -121,7 +121,10 @@ def _judge_chain(
 
     own = read_verdict(runs[-1])
     verdict = judged.verdict
-    if verdict.figures is not None and verdict.figures == own.figures:
+    if len(runs) == 1:
+        if metric is None:
+            _apply_decision(verdict, runs[0])
+    elif verdict.figures is not None and verdict.figures == own.figures:
         verdict.add_cause(f"The figures are those of {runs[-1].name}, and the responses are compared with {origin}.")
     else:
         verdict.add_cause(f"This is compared with {origin}.")
@@ -135,10 +138,7 @@ def _judge_chain(
 def _combine_verdicts(runs: Sequence[Path], metric: UserMetric | None) -> Verdict:
     """Return the verdict on the last run, with what the decision on it and the earlier runs add."""
     verdict = read_verdict(runs[-1])
-    decision = read_decision(runs[-1])
-    if decision is not None and not decision.is_better and verdict.result is Result.IMPROVED:
-        verdict.result = Result.WORSE if decision.is_worse else Result.UNCHANGED
-        verdict.add_cause(decision.reason)
+    _apply_decision(verdict, runs[-1])
     if len(runs) > 1:
         results = {read_verdict(run).result for run in runs}
         verdict.result = next((result for result in CAVEATS if result in results), verdict.result)
@@ -152,6 +152,14 @@ def _combine_verdicts(runs: Sequence[Path], metric: UserMetric | None) -> Verdic
             "one's."
         )
     return verdict
+
+
+def _apply_decision(verdict: Verdict, run: Path) -> None:
+    """A falling loss is no improvement if the decision on the run has found none in its responses."""
+    decision = read_decision(run)
+    if decision is not None and not decision.is_better and verdict.result is Result.IMPROVED:
+        verdict.result = Result.WORSE if decision.is_worse else Result.UNCHANGED
+        verdict.add_cause(decision.reason)
 
 
 def _list_results(runs: Sequence[Path]) -> str:

@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json
 from fairlead.apps.pipeline.shared_split import follow_earlier_split
-from fairlead.apps.pipeline.spec import BEGINNING, IF_FLAWED, IF_REWARD_WORKS, PipelineStage, nest, read_pipeline
+from fairlead.apps.pipeline.spec import (
+    BEGINNING,
+    IF_FLAWED,
+    IF_REWARD_WORKS,
+    Pipeline,
+    PipelineStage,
+    nest,
+    read_pipeline,
+)
 from fairlead.config.files import suggest
 from fairlead.config.resolve import ResolvedRecipe, load_recipe
 from fairlead.errors import ConfigError
@@ -223,23 +231,28 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
     run = RunDirectory(stage.folder)
     if read_json(run.summary).get("status") != "finished" or not run.model.is_dir():
         resolved = follow_earlier_split(resolved, stage)
-        inputs = PythonInputs(later_stages=_list_later_stages(stage), was_estimated=_was_estimated(stage))
+        pipeline = read_pipeline(stage.home / "pipeline.yaml", folder=stage.home)
+        inputs = PythonInputs(
+            later_stages=_list_later_stages(pipeline, stage),
+            was_estimated=_was_estimated(pipeline, stage),
+            # The result stage of `align` completes the check if the model is not replaced after all.
+            is_provisional=pipeline.is_alignment
+            and any(each.condition == (IF_FLAWED, stage.name) for each in pipeline.stages),
+        )
         run_stage(resolved, inputs, folder=run.path)
 
 
-def _was_estimated(present: PipelineStage) -> bool:
+def _was_estimated(pipeline: Pipeline, present: PipelineStage) -> bool:
     """Return whether the stage before this one has included it in its estimate of the time."""
-    stages = read_pipeline(present.home / "pipeline.yaml", folder=present.home).numbered_stages
-    before = [previous for previous, stage in pairwise(stages) if stage.name == present.name]
-    expected = [later for previous in before for later in _list_later_stages(previous)]
+    before = [previous for previous, stage in pairwise(pipeline.numbered_stages) if stage.name == present.name]
+    expected = [later for previous in before for later in _list_later_stages(pipeline, previous)]
     return any(later.name == present.name and later.has_same_inputs for later in expected)
 
 
-def _list_later_stages(present: PipelineStage) -> list[LaterStage]:
+def _list_later_stages(pipeline: Pipeline, present: PipelineStage) -> list[LaterStage]:
     """Only in a plan of `align` is it known what the later stages will read."""
     from fairlead.run.inputs.data import LaterStage
 
-    pipeline = read_pipeline(present.home / "pipeline.yaml", folder=present.home)
     if not pipeline.is_alignment:
         return []
 

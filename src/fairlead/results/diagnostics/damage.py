@@ -93,6 +93,8 @@ class CheckRecord(TypedDict):
     """The name of the judge that decided each response's `win`."""
     available: NotRequired[dict[str, int]]
     """The number of prompts that the full check has in each set."""
+    is_cut_short: NotRequired[bool]
+    """Whether the check of a provisional model has left a doubt that more responses would have settled."""
     builtin: NotRequired[dict[str, Any]]
     """The model's responses to the built-in prompts with their tokens, for a run that starts from it."""
 

@@ -126,6 +126,8 @@ class PythonInputs:
     later_stages: Sequence[LaterStage] = ()
     was_estimated: bool = False
     """Whether the estimate of an earlier stage has included this run."""
+    is_provisional: bool = False
+    """See `RunContext.is_provisional`."""
 
 
 def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:

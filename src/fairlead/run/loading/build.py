@@ -178,6 +178,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         ranks=setup.ranks,
         toolbox=toolbox,
         is_trl_script=inputs.is_trl_script,
+        is_provisional=inputs.is_provisional,
         given_splits=inputs.splits,
         closes_responses=is_causal_reward_model and not inputs.splits,
         counts={split: _serialize_counts(counts) for split, counts in data.counts.items()},

@@ -88,6 +88,11 @@ class ResponseCheck:
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord:
         """Measure a candidate on the first prompts of each set. A set that ``num_looks`` omits gets the first look."""
+        if self._stage.is_provisional and any(count > 1 for count in num_looks.values()):
+            record = self.compare(candidate, purpose, {name: min(count, 1) for name, count in num_looks.items()})
+            record["is_cut_short"] = True
+            return record
+
         responses = self.responses.setdefault(candidate, {})
         with self._use_weights(START):
             batches = [
