@@ -314,7 +314,7 @@ def test_further_defects_of_the_same_responses_are_named_briefly():
 
 
 @pytest.mark.parametrize(("num_tokens", "is_warned"), [(3, False), (60, True)])
-def test_a_model_whose_responses_became_shorter_has_not_learned_that_longer_ones_win(
+def test_a_model_whose_responses_did_not_become_longer_has_not_learned_that_longer_ones_win(
     monkeypatch, num_tokens, is_warned
 ):
     baseline = LengthBaseline("longer wins", Estimate(0.9, 0.8, 1.0, n=48), Estimate(0.0, -0.1, 0.1, n=48))

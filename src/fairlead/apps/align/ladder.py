@@ -40,7 +40,7 @@ def list_ladder(method: str, kind: Kind) -> list[Stage]:
     reward_model = build_reward_stage(kind, "If the responses still fall short, a reward model is trained.")
     ppo = Stage(
         "ppo",
-        "If that beats chance and the length rule, PPO improves the model's own responses.",
+        "If that model works, PPO trains against it.",
         {"ppo.reward": "${reward}"},
         conditions={IF_REWARD_WORKS: "reward", KEEP_IF_BETTER: True},
         start=method,

@@ -125,7 +125,7 @@ def _judge_chain(
         if metric is None:
             _apply_decision(verdict, runs[0])
     elif verdict.figures is not None and verdict.figures == own.figures:
-        verdict.add_cause(f"The figures are those of {runs[-1].name}, and the responses are compared with {origin}.")
+        verdict.add_cause(f"The figures are those of {runs[-1].name} alone.")
     else:
         verdict.add_cause(f"This is compared with {origin}.")
     if read_decision(runs[-1]) is None:  # Otherwise, the decisions say what each stage has added.

@@ -209,7 +209,7 @@ class _Execution:
             reason = _decide_omission(stage)
             self._follow_changed_data()
         if reason:
-            log(f"omitted. {reason}")
+            log(type(reason)(f"omitted. {reason}"))
             self.statuses[stage.name], self.markers[stage.name] = OMITTED, {"output": OMITTED, "seconds": 0.0}
             return
 
@@ -307,7 +307,7 @@ def _decide_omission(stage: PipelineStage) -> str | None:
         # A command that takes a list of runs uses those that were not omitted.
         can_do_without = isinstance(stage.subject, list) and bool(list_subject_runs(stage))
         if not can_do_without and (missing := [name for name in stage.upstream if name in omitted]):
-            reason = f"It needs {missing[0]}, which was omitted."
+            reason = messages.RoutineText(f"It needs {missing[0]}, which was omitted.")
         if omitted.pop(stage.name, None) != reason:
             RunDirectory(stage.home).write_json(OMITTED_FILE, omitted | ({stage.name: reason} if reason else {}))
     return reason

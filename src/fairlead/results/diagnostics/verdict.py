@@ -112,12 +112,13 @@ def judge_model(
 
 
 def _defies_length_rule(baseline: LengthBaseline, check: Check | None) -> bool:
-    """Return whether the responses became shorter although the longer ones win, or the reverse."""
+    """Return whether the responses have changed, but their length has not moved as the rule would have it."""
     if check is None or GREEDY not in check.record["model"]:
         return False
     before, after = ([each["length"] for each in check.record[side][GREEDY]] for side in ("start", "model"))
     favoured_direction = 1 if baseline.rule == "longer wins" else -1
-    return find_direction(estimate_change(before, after)) == -favoured_direction
+    follows_rule = find_direction(estimate_change(before, after)) == favoured_direction
+    return not follows_rule and any(change.responses == GREEDY for change in find_changes(check.record))
 
 
 def _is_told_to_slow_down(run: Run) -> bool:
@@ -299,7 +300,7 @@ def _add_responses(run: Run, verdict: Verdict, check: Check, *, is_underfitted: 
         verdict.add_cause(
             losses[0].reason,
             _describe_largest(losses),
-            "If that is not what you want, use the model only for its task, or train it again with "
+            "Use the model only for its task, or train it again with "
             f"{Caller.of(run).format_change(RunSettings.of(run).retain())}.",
         )
 
