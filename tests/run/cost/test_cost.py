@@ -213,3 +213,14 @@ def test_a_large_file_is_offered_fewer_rows_for_all_stages(read_estimate):
         r"estimated time: about (.*?) min", read_estimate(fairlead.align, system.split_command(settings))
     )
     assert float(limited[1]) == pytest.approx(float(minutes), rel=0.2)
+
+
+@pytest.mark.parametrize(("policy", "length"), [("chat", 100), ("runs/align/dpo", 5)])
+def test_a_policy_that_was_trained_on_the_file_is_expected_to_write_as_much_as_the_file(monkeypatch, policy, length):
+    def build_workload(algorithm, model, response_tokens):
+        recipe = load_recipe(algorithm, {"model.path": model}, settings_of=get_settings_class).recipe
+        return forecast.Workload(algorithm, Job(recipe), DataSize(100, 20, 10, response_tokens), recipe)
+
+    monkeypatch.setattr(forecast, "_sample_length", lambda *_: 100)
+    workloads = [build_workload("reward", "chat", 5), build_workload("ppo", policy, 128)]
+    assert forecast._set_sampled_lengths(None, workloads, None)[1].data.response_tokens == length

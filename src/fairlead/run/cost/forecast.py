@@ -189,7 +189,9 @@ def _set_sampled_lengths(stage: RunContext, workloads: Sequence[Workload], machi
     results: list[Workload] = []
     for workload in workloads:
         length = workload.data.response_tokens
-        if workload.is_online and own.is_policy and not own.is_online:
+        # A reward model may start from the user's model, while the policy has been trained on the same file.
+        has_other_start = workload.job.recipe.model.path != own.job.recipe.model.path
+        if workload.is_online and not own.is_online and (own.is_policy or has_other_start):
             length = min(length, own.data.response_tokens)
         elif workload.is_online:
             length = _sample_length(stage, int(length), machine)
