@@ -122,12 +122,18 @@ def _generate(stage: PipelineStage) -> Resolved:
     prompts = _pop_required(settings, "prompts")
     validated = parse_command_settings("generate", settings, GenerateSettings, OTHERS).settings.model_dump(mode="json")
     prompts_file = None if stage.round is None else stage.result.with_name("prompts.jsonl")
+    call = _write_once(stage, partial(generate, stage.subject, prompts, settings, prompts_out=prompts_file))
+    return {"generate": stage.subject, "prompts": prompts, **nest(settings), **validated}, call
+
+
+def _write_once(stage: PipelineStage, write: Callable[..., object]) -> Callable[[], None]:
+    """Return a call of a command that refuses an existing `out`."""
 
     def call() -> None:
         if not stage.result.is_file():  # The file exists if the pipeline was killed just before writing the marker.
-            generate(stage.subject, prompts, settings, out=stage.result, prompts_out=prompts_file)
+            write(out=stage.result)
 
-    return {"generate": stage.subject, "prompts": prompts, **nest(settings), **validated}, call
+    return call
 
 
 def _score(stage: PipelineStage) -> Resolved:
@@ -140,7 +146,7 @@ def _score(stage: PipelineStage) -> Resolved:
     validated = parse_command_settings("score", settings, FilterSettings, RECIPE_SETTINGS).settings.model_dump(
         mode="json"
     )
-    call = partial(score_samples, reward, stage.subject, settings, out=stage.result)
+    call = _write_once(stage, partial(score_samples, reward, stage.subject, settings))
     return {"score": stage.subject, "reward": reward, **nest(settings), **validated}, call
 
 
@@ -150,7 +156,7 @@ def _select(stage: PipelineStage) -> Resolved:
 
     settings = stage.settings
     validated = parse_command_settings("select", settings, SelectFileSettings, OTHERS).settings.model_dump(mode="json")
-    call = partial(select_file, stage.subject, settings, out=stage.result)
+    call = _write_once(stage, partial(select_file, stage.subject, settings))
     return {"select": stage.subject, **nest(settings), **validated}, call
 
 
