@@ -21,7 +21,7 @@ def move(start, model):
         (Result.IMPROVED, move(0.1, 0.9), False, "kept", False),
         (Result.UNCHANGED, move(0.1, 0.5), True, "kept", True),
         (Result.IMPROVED, move(0.9, 0.9), True, "kept", False),
-        (Result.SPECIALISED, move(0.9, 0.95), True, "no clear gain", False),
+        (Result.SPECIALISED, move(0.9, 0.95), True, "kept", False),
         (Result.SPECIALISED, move(0.7, 1.0), True, "kept", False),
         (Result.SPECIALISED, move(0.3, 0.35), True, "kept", True),
         (Result.IMPROVED, None, True, "kept", True),

@@ -91,11 +91,6 @@ def decide(
         )
 
     has_gained = verdict.result in (Result.IMPROVED, Result.SPECIALISED) and not is_imitation
-    # A preference loss always widens its margin. If the responses were good already, that is worth no side effect.
-    was_good = has_fallback and standing is not None and standing.is_start_good
-    if was_good and verdict.result is Result.SPECIALISED and not direction:
-        has_gained = False
-        evidence = "Its responses are not measurably better, and it became worse at other requests."
     if is_imitation and not direction:
         evidence = "Its responses are not measurably closer to the good ones."
     has_arrived = standing is not None and standing.is_model_good
