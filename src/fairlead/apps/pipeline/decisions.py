@@ -94,7 +94,8 @@ def decide(
     if is_imitation and not direction:
         evidence = "Its responses are not measurably closer to the good ones."
     has_arrived = standing is not None and standing.is_model_good
-    # A metric that is not passed or failed can still rise, whatever the classifier finds.
+
+    # This reads `measure` and not `standing`, because the user's score can rise even if the classifier finds no flaw.
     is_flawless = verdict.is_usable and measure is not None and measure.is_flawless
     return Decision(
         is_better=direction > 0 or has_gained,

@@ -241,11 +241,15 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
         inputs = PythonInputs(
             later_stages=_list_later_stages(pipeline, stage),
             was_estimated=_was_estimated(pipeline, stage),
-            # The result stage of `align` completes the check if the model is not replaced after all.
-            is_provisional=pipeline.is_alignment
-            and any(each.condition == (IF_FLAWED, stage.name) for each in pipeline.stages),
+            is_provisional=_is_provisional(pipeline, stage),
         )
         run_stage(resolved, inputs, folder=run.path)
+
+
+def _is_provisional(pipeline: Pipeline, present: PipelineStage) -> bool:
+    """Return whether a later stage will probably replace the model. If it does not, `align` completes its check."""
+    has_successor = any(stage.condition == (IF_FLAWED, present.name) for stage in pipeline.stages)
+    return pipeline.is_alignment and has_successor
 
 
 def _was_estimated(pipeline: Pipeline, present: PipelineStage) -> bool:
