@@ -190,6 +190,26 @@ def test_a_wrong_result_falls_back_to_peft(tmp_path, monkeypatch):
     assert not any(map(lora_layers.is_installed, models.modules()))
 
 
+@pytest.mark.parametrize("name", ["plain", "bias", "transposed"])
+def test_in_float32_the_outputs_and_gradients_are_those_of_peft(name, tmp_path):
+    section = ModelSection(path=save_checkpoint(BASES[name][0], tmp_path), adapter={"rank": 4, "alpha": 12})
+    models = Models(
+        load_base(section, build_tokenizer(), None, seed=0, device=CPU), ["policy"], adapter=section.adapter
+    )
+    models.eval()
+    for parameter in models.trainable.values():
+        parameter.data.normal_(std=0.1)
+
+    def compute():
+        logits = models.causal(torch.arange(10, 22).view(2, 6)).logits
+        return [logits, *torch.autograd.grad(logits.square().mean(), list(models.trainable.values()))]
+
+    assert lora_layers.is_installed(find_layer(models))
+    actual = compute()
+    lora_layers.uninstall(models)
+    torch.testing.assert_close(actual, compute())
+
+
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_adding_to_rounded_values_is_unbiased_for_either_sign(dtype):
     values = torch.tensor([[1.5], [-1.5], [0.0]], dtype=dtype).expand(3, 4096)

@@ -20,7 +20,7 @@ FALLBACKS = {
     "packing": "rows are padded instead of packed",
     "kernels": "the model's own norms, MLPs and rotary embeddings are used",
     "routed_experts": "the experts use the code of transformers and peft, with which sampling is slow",
-    "single_rounding": "LoRA uses peft's layers, in which 16 bits round away small updates",
+    "single_rounding": "LoRA uses peft's layers, which are slower, and in which 16 bits round away small updates",
     "tiles": "MLPs and norms compute all tokens at once, which needs more memory",
     "compiled_attention": "attention uses SDPA",
     "float16": "the model runs in float32, which is slower and needs more memory",

@@ -2,7 +2,7 @@
 
 peft adds the update to an output that is already rounded to 16 bits, so any part below half a rounding step vanishes.
 That is most of what the first steps of a run learn. Here the update is computed first, and the base matmul accumulates
-onto it in float32.
+onto it in float32. In float32, where that does not matter, the update is added in place, which is faster.
 """
 
 from __future__ import annotations
@@ -79,8 +79,10 @@ def _forward(layer: Any, states: Tensor) -> Tensor:
     names = dora.list_active(layer)
     has_dora = any(dora.is_dora(layer, name) for name in names)
     is_half = bool({dtype, states.dtype} & DROPPED_BITS.keys())
-    if layer.merged or not (is_half or has_dora) or (has_dora and len(names) > 1):
+    if layer.merged or (has_dora and len(names) > 1):
         return type(layer).forward(layer, states)
+    if not (is_half or has_dora):
+        return _add_in_place(layer, names, states)
 
     rows = rows.to(dtype)
     is_fused = is_4bit and dtype in DROPPED_BITS and len(rows) <= MAX_FUSED_ROWS and _is_decoding(states)
@@ -92,6 +94,19 @@ def _forward(layer: Any, states: Tensor) -> Tensor:
 
     output = output.view(*states.shape[:-1], -1)
     return output.to(states.dtype) if is_4bit else output  # As in bitsandbytes.
+
+
+def _add_in_place(layer: Any, names: list[str], states: Tensor) -> Tensor:
+    """Let the second factor's matmul accumulate onto the output. peft writes three more tensors of that size."""
+    ups = [layer.lora_B[name] for name in names]
+    if type(layer).__name__ != "Linear" or any(up.bias is not None or up.weight.dtype != states.dtype for up in ups):
+        return type(layer).forward(layer, states)
+
+    rows = states.reshape(-1, states.shape[-1])
+    output = layer.base_layer(rows)
+    for name, up in zip(names, ups, strict=True):
+        output.addmm_(layer.lora_A[name](layer.lora_dropout[name](rows)), up.weight.t(), alpha=layer.scaling[name])
+    return output.view(*states.shape[:-1], -1)
 
 
 def _multiply(base: Any, update: Tensor | None, rows: Tensor, *, is_fused: bool) -> Tensor:
@@ -178,4 +193,4 @@ def _compare_with_peft(layer: Any, autocast: torch.dtype | None) -> None:
     finally:
         del layer.forward
     for ours, theirs in zip(actual, expected, strict=True):
-        require_close(ours, theirs, is_half=True)
+        require_close(ours, theirs, is_half=autocast is not None or weight.dtype.itemsize < 4)

@@ -13,7 +13,6 @@ from fairlead.config import AdapterSection
 from fairlead.errors import FairleadError, ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
 from fairlead.models.fast import experts, kernels, lora_layers, tiles
-from fairlead.models.fast.fast_paths import computes_in_half
 from fairlead.models.heads import RewardHeads, ScalarHead
 from fairlead.models.loading.load import Base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
@@ -156,8 +155,7 @@ class RoleNetworks(nn.Module):
             role_layout.disable_input_casting(self)
 
         dtype = base.model.dtype if base.place is None else base.place.dtype
-        has_dora = self.is_peft and any(getattr(each, "use_dora", False) for each in self.network.peft_config.values())
-        if has_dora or (self.is_peft and (self._autocast or dtype.itemsize == 2 or computes_in_half(base.model))):
+        if self.is_peft:
             lora_layers.install(self, self.fast_paths, self._autocast)
         needs_casts = self._autocast is not None and dtype == torch.float32
         experts.install(self, self.fast_paths, self.device, needs_casts=needs_casts)
