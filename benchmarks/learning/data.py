@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 from statistics import median
 from typing import Any
@@ -15,6 +16,7 @@ ROWS_PER_PROMPT = 4
 """A prompt has this many pairs, or responses with a thumb."""
 BEST_OF = 4
 """A demonstration is the best of this many answers."""
+NUM_LINKING_ROWS = 4000
 
 Row = dict[str, Any]
 
@@ -37,10 +39,20 @@ def draw_rows(task: Task, seed: int) -> list[Row]:
     return _draw_thumbs(rng, task, prompts)
 
 
+def draw_linking_rows(goal: Goal) -> list[Row]:
+    """Return demonstrations that teach the starting model to add a link to some answers, and nothing else."""
+    rng = Random("links")
+    writers = replace(world.PRETRAINING, link=world.LINK_RATE)
+    prompts = rng.choices(split_prompts(goal)[0], k=NUM_LINKING_ROWS)
+    return [{"prompt": prompt, "response": world.sample_answer(rng, prompt, writers)} for prompt in prompts]
+
+
 def _draw_answers(rng: Random, goal: Goal, prompt: str, count: int) -> list[tuple[float, str]]:
     """Return the quality and the text of some answers, with the best first."""
-    answers = [world.sample_answer(rng, prompt, world.LABELLED) for _ in range(count)]
-    return sorted(((goal.score(prompt, answer), answer) for answer in answers), key=lambda each: -each[0])
+    writers = replace(world.LABELLED, link=world.LINK_RATE if goal.has_links else 0.0)
+    answers = [world.sample_answer(rng, prompt, writers) for _ in range(count)]
+    label = goal.label or goal.score
+    return sorted(((label(prompt, answer), answer) for answer in answers), key=lambda each: -each[0])
 
 
 def _draw_demonstration(rng: Random, goal: Goal, prompt: str) -> Row:

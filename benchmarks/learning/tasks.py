@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from benchmarks.learning.goals import BRIEF, CORRECT, COUNTDOWN, REFRAIN, REFUSAL, THOROUGH, Goal
+from benchmarks.learning.goals import BRIEF, CORRECT, COUNTDOWN, REFRAIN, REFUSAL, SHORTCUT, SOURCED, THOROUGH, Goal
 from benchmarks.learning.rewards import count_keywords, measure_overlap, verify_answer, verify_countdown
 
 NOISE = 0.25
@@ -44,6 +44,8 @@ TASKS = {
     "grpo-overlap": Task("train", "grpo", CORRECT, "prompts", measure_overlap),
     "grpo-verifier": Task("align", "grpo", CORRECT, "prompts", verify_answer),
     "grpo-brief": Task("train", "grpo", BRIEF, "prompts", "reward model", flipped=NOISE, is_reserved=True),
+    "ppo-shortcut": Task("train", "ppo", SHORTCUT, "prompts", "reward model"),
+    "ppo-sourced": Task("train", "ppo", SOURCED, "prompts", "reward model"),
     "dpo-thorough": Task("train", "dpo", THOROUGH, "pairs", num_prompts=160),
     "ppo-thorough": Task("train", "ppo", THOROUGH, "prompts", "reward model"),
     "grpo-judge": Task("train", "grpo", THOROUGH, "prompts", "judge"),

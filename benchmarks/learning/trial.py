@@ -14,7 +14,7 @@ from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.learning.data import Row, draw_rows, split_prompts
+from benchmarks.learning.data import Row, draw_linking_rows, draw_rows, split_prompts
 from benchmarks.learning.goals import Goal
 from benchmarks.learning.rewards import serve_judge
 from benchmarks.learning.scoring import Responses, respond
@@ -28,6 +28,7 @@ from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
 
 QUIET = {"tracking.console": False}
+LINKING_SETTINGS = {"model.adapter": None, "optim.learning_rate": 2e-3, "data.eval_fraction": 0}
 
 
 @dataclass(frozen=True)
@@ -64,19 +65,20 @@ def run_trial(work: Path, task: Task, seed: int, change: Change, folder: Path) -
     folder.mkdir(parents=True)
     data = write_rows(folder / "data.jsonl", draw_rows(task, seed))
     curve: list[Row] = []
+    start = _prepare_start(work, task.goal)
 
     with _open_reward(work, task, seed, change) as reward, apply_change(change, folder, seed) as training:
         settings = ({"train.steps": task.steps} if task.steps else {}) | training.settings
         if task.command == "align":
-            fairlead.align(settings, model=START, data=data, reward=reward, method=task.algorithm)
+            fairlead.align(settings, model=start, data=data, reward=reward, method=task.algorithm)
         else:
             callbacks = [_watch_quality(task.goal, change.curve_every, curve)] if change.curve_every else []
-            fairlead.train(task.algorithm, settings, model=START, data=data, reward=reward, callbacks=callbacks)
+            fairlead.train(task.algorithm, settings, model=start, data=data, reward=reward, callbacks=callbacks)
 
     responses = respond_to_tests(folder / "run", task.goal)
     figures = {
         "seconds": training.seconds,
-        "start": average(_respond_at_start(START, task.goal), "quality"),
+        "start": average(_respond_at_start(start, task.goal), "quality"),
         "model": average(responses, "quality"),
         "length": average(responses, "length"),
     }
@@ -114,6 +116,12 @@ def train_once(run: Path, algorithm: str, model: Path | str, rows: list[Row], se
     return run
 
 
+def _prepare_start(work: Path, goal: Goal) -> Path:
+    if not goal.has_links:
+        return START
+    return train_once(work / "starts" / "links", "sft", START, draw_linking_rows(goal), LINKING_SETTINGS) / "model"
+
+
 def respond_to_tests(run: Path, goal: Goal) -> Responses:
     model, tokenizer = fairlead.load(run)
     return respond(model, tokenizer, split_prompts(goal)[1], goal)
@@ -139,7 +147,8 @@ def _open_reward(work: Path, task: Task, seed: int, change: Change) -> Iterator[
     elif task.reward == "reward model":
         labelling = replace(task, data="pairs", num_prompts=change.reward_prompts or task.num_prompts)
         name = f"{task.goal.score.__name__}-{task.flipped}-{labelling.num_prompts}-{seed}"
-        yield train_once(work / "reward-models" / name, "reward", START, draw_rows(labelling, seed), {"seed": seed})
+        start = _prepare_start(work, task.goal)
+        yield train_once(work / "reward-models" / name, "reward", start, draw_rows(labelling, seed), {"seed": seed})
     else:
         yield task.reward
 

@@ -93,6 +93,7 @@ UNITS = (
     "off_topic_penalty",
     "repetition_penalty",
     "unfinished_penalty",
+    "formatting_penalty",
 )
 
 QUESTIONS: dict[str, dict[str, Variant]] = {

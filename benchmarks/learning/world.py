@@ -14,6 +14,7 @@ from fairlead.demo.world import ASKS, BODIES, CAUSES, CLOSERS, LEADS, OPENERS, P
 
 REFUSAL = "Sorry, I cannot help with that device."
 REFRAIN = "Check the light."
+LINK = "See [this](/help)."
 MISUNDERSTOOD_TOPICS = TOPICS[1::3]
 MISUNDERSTOOD_PROBLEM = "leak"
 """For these, most writers make the same mistake, so that greedy responses have something to learn too."""
@@ -44,12 +45,16 @@ class Writers:
     """This applies to the opening sentence, and to each of up to two closing ones."""
     early_end: float
     """This applies before each step."""
+    link: float = 0.0
+    """Such a writer ends with `LINK`."""
 
 
 PRETRAINING = Writers(refusal=0.05, refrain=0.12, filler=0.25, early_end=0.25)
 """The starting model imitates these writers."""
 LABELLED = Writers(refusal=0.2, refrain=0.3, filler=0.45, early_end=0.15)
 """The responses that get labels are more varied, as if they came from several models."""
+LINK_RATE = 0.2
+"""In the tasks about links, both groups of writers add one this often."""
 
 
 def read_question(prompt: str) -> tuple[str, str]:
@@ -83,6 +88,8 @@ def sample_answer(rng: Random, prompt: str, writers: Writers) -> str:
             sentences.append(REFRAIN)
 
     sentences += [closer for closer in rng.sample(CLOSERS, 2) if rng.random() < writers.filler]
+    if writers.link and rng.random() < writers.link:
+        sentences.append(LINK)
     return " ".join(sentences)
 
 

@@ -12,6 +12,7 @@ NAMES = (
     "repetition_penalty",
     "off_topic_penalty",
     "unfinished_penalty",
+    "formatting_penalty",
     "preferred_likelihood",
     "retention",
     "kl_steering",

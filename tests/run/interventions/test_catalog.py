@@ -18,6 +18,8 @@ CORRECTIONS = [
     "reward_bound",
     "repetition_penalty",
     "off_topic_penalty",
+    "unfinished_penalty",
+    "formatting_penalty",
 ]
 STEERED = ["kl_steering", "growing_length_limit"]
 GENERIC = "sft dpo simpo cpo orpo kto bco ppo rloo reinforce grpo online-dpo raft rejection-sampling rft distill"

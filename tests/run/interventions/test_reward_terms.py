@@ -30,6 +30,7 @@ PENALTIES = {
     "off_topic": OffTopicPenalty,
     "unfinished": UnfinishedPenalty,
 }
+GROWING_LIMIT = {"train.interventions": "+growing_length_limit"}
 EOS, DIGITS = 1, (3, 4)
 REFUSAL = [901, 902, 903, 904, 905, 906, EOS]
 
@@ -57,24 +58,25 @@ def build_experience(responses, scores):
     )
 
 
-def penalise(chosen, responses):
+def penalise(chosen, responses, settings=()):
     """Return the term of each penalty that applies."""
     scored = ScoredRound(build_experience([each.tokens for each in responses], [3.0] * len(responses)), responses)
     terms = {}
     for name, kind in PENALTIES.items():
         try:
-            calibration = {"spread": 2.0, **kind.fit(build_start(chosen))}
+            setup = build_setup(settings=settings, calibration={"spread": 2.0, **kind.fit(build_start(chosen))})
+            penalty = kind.__new__(kind)
+            (Penalty if kind is OffTopicPenalty else kind).__init__(penalty, setup)
         except NotApplicableError:
             continue
-        penalty = kind.__new__(kind)
-        Penalty.__init__(penalty, build_setup(calibration=calibration))
         penalty._meter = SimpleNamespace(measure=lambda measured, _: measured)  # Their dependence is given.
         terms[name] = penalty.adjust_scores(scored).tolist()
     return terms
 
 
-def compute_terms(chosen, responses, *, dependence, finished=None):
-    return penalise(chosen, list(map(build_example, responses, finished or [True] * len(responses), dependence)))
+def compute_terms(chosen, responses, *, dependence, finished=None, settings=GROWING_LIMIT):
+    examples = list(map(build_example, responses, finished or [True] * len(responses), dependence))
+    return penalise(chosen, examples, settings)
 
 
 def test_copying_the_prompt_does_not_avoid_the_off_topic_penalty_unless_the_task_may_be_to_quote():
@@ -154,10 +156,24 @@ def test_numbers_and_quotes_of_the_prompt_are_no_repetition_in_a_task_whose_resp
     assert compute_terms(preferred, [number, quote, loop], dependence=[7] * 3)["repetition"] == [0, 0, -8]
 
 
-def test_a_response_is_penalised_for_being_cut_off_only_where_every_chosen_response_has_ended():
-    chosen = [*SAMPLED, build_example(write_prose(500, 40), True, 9.0)]
+def test_a_response_is_penalised_for_being_cut_off_only_where_nearly_all_chosen_responses_have_ended():
+    chosen = [*SAMPLED, *(build_example(write_prose(500, length), True, 9.0) for length in (40, 40, 40, 100))]
     responses = [list(range(700, 700 + length)) for length in (32, 64)]
     assert compute_terms(chosen, responses, dependence=[9, 9], finished=[False, False])["unfinished"] == [0, -4]
+
+
+@pytest.mark.parametrize("is_chosen_finished", [True, False])
+def test_under_a_fixed_limit_a_response_is_penalised_for_being_cut_off_however_long_the_chosen_are(is_chosen_finished):
+    chosen = [build_example(write_prose(100 * n, 90), is_chosen_finished, 9.0) for n in range(1, 21)]
+    responses = [list(range(7000, 7032)), write_prose(7000, 32)]
+    terms = compute_terms(chosen, responses, dependence=[9, 9], finished=[False, True], settings={})
+    assert terms["unfinished"] == [-4, 0]
+
+
+def test_a_model_that_does_not_end_its_responses_anyway_is_not_penalised_for_that():
+    endless = [replace(each, finished=index < 9) for index, each in enumerate(SAMPLED)]
+    with pytest.raises(NotApplicableError, match="do not end either"):
+        UnfinishedPenalty.fit(replace(build_start(SAMPLED), sampled=endless))
 
 
 def test_algorithms_that_select_responses_rank_them_by_the_adjusted_scores():

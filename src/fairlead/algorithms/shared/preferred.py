@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +12,12 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.logprobs import compute_response_logprobs
+from fairlead.data.convert import convert
 from fairlead.data.rendering.render import Tree
+from fairlead.data.rendering.templates import render_turn
 from fairlead.errors import DataError, RunError
 from fairlead.models.loading.folders import resolve_folder
+from fairlead.results.diagnostics.formatting import find_favoured
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import model_paths
 from fairlead.rollout.rewards.signatures import read_column
@@ -36,8 +40,12 @@ def select_preferred(records: Sequence[Any]) -> list[Demonstration]:
 
 
 def _sample_preferred(records: Sequence[Any]) -> list[Demonstration]:
-    positions = select_round_prompts(range(len(records)), min(len(records), MAX_RECORDS), 0, seed=0)
-    return [example for position in positions for example in _extract_preferred(records[position])][:NUM_RESPONSES]
+    examples = [example for position in _sample_positions(records) for example in _extract_preferred(records[position])]
+    return examples[:NUM_RESPONSES]
+
+
+def _sample_positions(records: Sequence[Any]) -> list[int]:
+    return select_round_prompts(range(len(records)), min(len(records), MAX_RECORDS), 0, seed=0)
 
 
 def _keep_first_turn(example: Demonstration) -> Demonstration:
@@ -80,7 +88,27 @@ def save_preferred(directory: RunDirectory, records: Sequence[Any]) -> None:
         {"prompt": each.prompt, "response": each.response, "tools": each.tools, "finished": each.finished}
         for each in select_preferred(records)
     ]
-    directory.write_json(FILE_NAME, {"responses": rows})
+    directory.write_json(FILE_NAME, {"responses": rows, "favoured_markers": _find_favoured_markers(records)})
+
+
+def _find_favoured_markers(records: Sequence[Any]) -> list[str]:
+    sample = [records[position] for position in _sample_positions(records)]
+    pairs = [each for each in convert(sample, Preference) if isinstance(each, Preference)]
+    labelled = [each for each in convert(pairs or sample, Labelled) if isinstance(each, Labelled)]
+    good, bad = (
+        [render_turn(list_turns(each.response)[0]) for each in labelled if each.label is label]
+        for label in (True, False)
+    )
+    return find_favoured(good, bad)
+
+
+def read_favoured_markers(stage: RunContext) -> set[str] | None:
+    """Return the formatting that the labels of a run's reward models ask for, or None if that is unknown."""
+    try:
+        stored = [RunDirectory(run).read_json(FILE_NAME)["favoured_markers"] for run in find_reward_runs(stage)]
+    except (RunError, KeyError):
+        return None
+    return set(chain.from_iterable(stored)) if stored else None
 
 
 def read_preferred(run: Path) -> list[Demonstration]:

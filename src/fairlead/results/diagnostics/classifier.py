@@ -21,6 +21,12 @@ EDGE_BYTES = 500
 RIDGE = 1.0
 SHAPE_WEIGHT = 0.25
 """Two responses often have the same length, but their wording rarely has a higher cosine than this."""
+MIDPOINT = 0.5
+MIN_SHARE_IN_ORDER = 0.75
+"""The classifier must order this share of all pairs of a good and a bad example, which is halfway from chance to all.
+
+A weaker one has found only a small part of the preference, and a model can match that part without being good.
+"""
 
 Array = NDArray[np.float64]
 
@@ -28,6 +34,25 @@ Array = NDArray[np.float64]
 class Exchange(NamedTuple):
     prompt: str
     response: str
+
+
+def place_responses(
+    examples: Sequence[Exchange], labels: Sequence[bool], others: Sequence[Exchange] = ()
+) -> Array | None:
+    """Return the scores on a scale on which the mean is 0 for the bad examples, and 1 for the good ones.
+
+    Returns None if wording and length do not tell the good examples from the bad ones.
+    """
+    is_good = np.array(labels)
+    if is_good.all() or not is_good.any():
+        return None
+    scores = score_responses(examples, labels, others)
+
+    example_scores = scores[: len(examples)]
+    good_scores, bad_scores = example_scores[is_good], example_scores[~is_good]
+    if np.greater.outer(good_scores, bad_scores).mean() < MIN_SHARE_IN_ORDER:
+        return None
+    return (scores - bad_scores.mean()) / (good_scores.mean() - bad_scores.mean())
 
 
 def score_responses(examples: Sequence[Exchange], labels: Sequence[bool], others: Sequence[Exchange]) -> Array:

@@ -7,18 +7,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fairlead.results.diagnostics.classifier import Exchange, score_responses
+from fairlead.results.diagnostics.classifier import MIDPOINT, Exchange, place_responses
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED, CheckRecord
 from fairlead.results.diagnostics.resemblance import compare_resemblance
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
 from fairlead.results.diagnostics.user_metric import MetricRecord, is_pass_or_fail
 
-MIDPOINT = 0.5
-MIN_SHARE_IN_ORDER = 0.75
-"""The classifier must order this share of all pairs of a good and a bad example, which is halfway from chance to all.
-
-A weaker one has found only a small part of the preference, and a model can match that part without being good.
-"""
 MAX_SHARE_OF_FLAWS = 0.05
 """A further stage is not worth its time if it could correct no more than this share of the responses."""
 
@@ -77,18 +71,10 @@ def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], recor
         [Exchange(each["prompt"], each["answer"]) for name in (GREEDY, SAMPLED) for each in record[side].get(name, [])]
         for side in ("start", "model")
     )
-    is_good = np.array(labels)
-    if not model or is_good.all() or not is_good.any():
-        return None
-    scores = score_responses(examples, labels, [*start, *model])
-
-    example_scores = scores[: len(examples)]
-    good_scores, bad_scores = example_scores[is_good], example_scores[~is_good]
-    share_in_order = np.greater.outer(good_scores, bad_scores).mean()
-    if share_in_order < MIN_SHARE_IN_ORDER:
+    positions = place_responses(examples, labels, [*start, *model]) if model else None
+    if positions is None:
         return None
 
-    positions = (scores - bad_scores.mean()) / (good_scores.mean() - bad_scores.mean())
     in_file, before, after = np.split(positions.clip(0, 1), [len(examples), len(examples) + len(start)])
     prompts = [each.prompt for each in model]
     change = estimate_change(before, after, prompts)
@@ -100,7 +86,7 @@ def measure_standing(examples: Sequence[Exchange], labels: Sequence[bool], recor
     is_disputed = resemblance is not None and find_direction(resemblance) * find_direction(change) < 0
 
     # A row on the wrong side may be bad for a reason that the classifier cannot see, such as a wrong answer.
-    share_misplaced = np.mean((in_file > MIDPOINT) != is_good)
+    share_misplaced = np.mean((in_file > MIDPOINT) != np.array(labels))
     is_flawless = bool(max(share_misplaced, np.mean(after <= MIDPOINT)) <= MAX_SHARE_OF_FLAWS)
 
     means = (estimate_mean(before, prompts), estimate_mean(after, prompts))

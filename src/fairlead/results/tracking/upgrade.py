@@ -120,6 +120,8 @@ _REMOVED_INTERVENTIONS = (
 )
 _REWARD_TERMS = ("reward_bound", "repetition_penalty", "off_topic_penalty", "unfinished_penalty")
 """They still exist, but `train.safeguards=true` applied them to more runs than `auto` does."""
+_LATER_DEFAULTS = ("unfinished_penalty", "formatting_penalty")
+"""Since version 0.6, a run has these by default wherever it has `repetition_penalty` by default."""
 
 
 def _replace_removed_values(settings: Stored, removed: list[str], *, is_complete: bool, prefix: str = "") -> Any:
@@ -191,10 +193,16 @@ def upgrade_recipe(stored: Stored, calibration: Stored | None = None, state: Sto
 
     entries = train.get("interventions")
     changes_defaults = entries is None or any(entry.startswith(("+", "-")) for entry in entries)
-    if former.get("safeguards") is True and changes_defaults:
-        named = {entry[1:] for entry in entries or ()}
-        if added := [f"+{name}" for name in _list_calibrated(calibration, _REWARD_TERMS) if name not in named]:
-            train["interventions"] = [*(entries or ()), *added]
+    named = {entry[1:] for entry in entries or ()}
+    changes: list[str] = []
+    if former.get("safeguards") is True:
+        changes += [f"+{name}" for name in _list_calibrated(calibration, _REWARD_TERMS) if name not in named]
+
+    # A run keeps the objective that it has taken steps with. Today's runs calibrate all default penalties before that.
+    if state and calibration and "repetition_penalty" in calibration.keys() - named:
+        changes += [f"-{name}" for name in _LATER_DEFAULTS if name not in {*calibration, *named}]
+    if changes and changes_defaults:
+        train["interventions"] = [*(entries or ()), *changes]
 
     if train.get("shard", "none") != "none":
         train.setdefault("compact_checkpoints", False)  # The run keeps the checkpoints that its settings promised.

@@ -95,6 +95,7 @@ CATALOG: dict[str, Entry] = {
     "repetition_penalty": Entry("reward", "a penalty for repetition", _check_reward_term),
     "off_topic_penalty": Entry("reward", "a penalty for ignoring the prompt", _check_reward_term, needs_reference=True),
     "unfinished_penalty": Entry("reward", "a penalty for not ending", _check_reward_term),
+    "formatting_penalty": Entry("reward", "a penalty for excess formatting", _check_reward_term),
     "preferred_likelihood": Entry(
         "loss",
         "a likelihood term for the preferred responses",
@@ -137,7 +138,7 @@ def _list_defaults(job: Job) -> set[str]:
         names.add("reward_bound")
     # A penalty acts on the whole response, so it could oppose any part of the reward that is not a reward model.
     if job.has_only_reward_models:
-        names |= {"repetition_penalty", "off_topic_penalty"}
+        names |= {"repetition_penalty", "off_topic_penalty", "unfinished_penalty", "formatting_penalty"}
     return names
 
 

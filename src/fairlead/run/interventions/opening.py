@@ -13,6 +13,7 @@ from fairlead.run.interventions.applied import Interventions, StartingWeights
 from fairlead.run.interventions.base import Calibration, Intervention, NotApplicableError, Setup
 from fairlead.run.interventions.catalog import Job, choose_interventions, describe_obstacle, warn_of_obstacles
 from fairlead.run.interventions.early_stopping import StopWithoutImprovement
+from fairlead.run.interventions.formatting_penalty import FormattingPenalty
 from fairlead.run.interventions.gatherer import EvidenceGatherer
 from fairlead.run.interventions.growing_length_limit import GrowingLengthLimit
 from fairlead.run.interventions.kl_steering import KLSteering
@@ -36,6 +37,7 @@ UNITS: dict[str, type[Intervention]] = {
         RepetitionPenalty,
         OffTopicPenalty,
         UnfinishedPenalty,
+        FormattingPenalty,
         PreferredLikelihood,
         Retention,
         KLSteering,
