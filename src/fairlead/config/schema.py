@@ -125,6 +125,11 @@ class DataSection(Section):
 
     Without a value, SFT learns all responses and warns.
     """
+    drop_disputed: bool = False
+    """In SFT on pairs or thumbs, leave out the good responses that have the wording and the length of the bad ones.
+
+    It needs `data.read_as`, and also applies to the held-out rows.
+    """
     system_prompt: str | None = None
     """A system message for the prompts that have none, which is saved with the model. The default is the one that all
     rows share, if any. An empty string saves none.

@@ -1,4 +1,4 @@
-# Supervised fine-tuning on responses, packed without padding, with the LoRA settings of StackLLaMA.
+# Supervised fine-tuning on responses, packed without padding, with the LoRA rank of StackLLaMA.
 #
 #   fairlead train sft model.path=MODEL data.path=demonstrations.jsonl
 #
@@ -6,7 +6,7 @@
 algorithm: sft
 model:
   path: facebook/opt-1.3b
-  adapter: {rank: 16, alpha: 32, dropout: 0.05}
+  adapter: {rank: 16, alpha: 32}
 data:
   path: HuggingFaceH4/no_robots
   max_length: 1024

@@ -28,6 +28,7 @@ from fairlead.apps.cli import app
 from fairlead.apps.pipeline.run import _Execution
 from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import ConfigError, FairleadError, Interrupted, MemoryLimitError, RunError
+from fairlead.results.diagnostics.learning import read_predictions
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils.files import file_sha256
 
@@ -102,6 +103,24 @@ def test_thumbs_that_are_mostly_bad_teach_the_good_response():
     result = align(lambda number: {"response": COLD if number % 3 else KIND, "label": number % 3 == 0})
     assert list_statuses(result.summary) == {"sft": "ran", "kto": "ran", "reward": "omitted", "ppo": "omitted"}
     assert (respond(result), result.summary["verdict"]["result"]) == (KIND, "improved")
+
+
+def test_imitation_leaves_out_flipped_pairs_and_the_preference_loss_reads_them(capsys):
+    def flip_some(number):
+        return {"chosen": COLD, "rejected": KIND} if number % 6 == 0 else prefer_kind(number)
+
+    result = align(flip_some, {"tracking.console": True, "train.steps": 20, "train.batch_size": 4})
+    disputed = RunDirectory(result.path / "sft").read_jsonl("disputed_labels.jsonl")
+    sft, dpo = (RunDirectory(result.path / name).read_manifest()["data"]["train"] for name in ("sft", "dpo"))
+
+    assert {row["chosen"] for row in disputed} == {COLD} and 10 <= len(disputed) <= 17
+    assert (sft["kept"], dpo["kept"]) == (80 - len(disputed), 80)
+    assert f"SFT leaves out {len(disputed)} of the good responses" in capsys.readouterr().err
+    assert respond(result) == KIND
+
+    # Otherwise, DPO's accuracy on new prompts would be measured on the wrong labels alone.
+    steps = read_predictions(RunDirectory(result.path / "dpo").read_jsonl("first_epoch.jsonl"))
+    assert {each.was_trained for step in steps for each in step} == {True}
 
 
 @pytest.mark.slow

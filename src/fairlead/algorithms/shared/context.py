@@ -78,6 +78,8 @@ class RunContext[S: BaseModel = BaseModel]:
     """Whether a trainer of `fairlead.trl` has started the run. Its advice then uses TRL's names."""
     given_splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
     """The splits that the caller rendered itself."""
+    disputed_records: Sequence[Any] = ()
+    """The training records that `data.drop_disputed` has removed. Their labels helped to choose the others."""
     closes_responses: bool = False
     """Whether every response must have an end token. A reward model is read at that token when it scores, so it must
     not be trained at other tokens, or learn to prefer responses that lack one.

@@ -1,7 +1,7 @@
 """The default plan for a file of feedback: imitation, a preference loss and PPO, in the order of their cost.
 
-No one of them is best for all files. Imitation teaches a form that the model never samples, but copies wrong labels. A
-preference loss removes those, and can go beyond the good responses. PPO is best where the preference is about content,
+No one of them is best for all files. Imitation teaches a form that the model never samples. A preference loss removes
+the bad responses that remain, and can go beyond the good ones. PPO is best where the preference is about content,
 but takes longer than the other two together. `apps.pipeline.decisions` decides how far a run goes.
 """
 
@@ -17,14 +17,13 @@ from fairlead.apps.align.request import Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind
 from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_FLAWED, IF_REWARD_WORKS, KEEP_IF_BETTER
+from fairlead.data.formats import RecordType
 from fairlead.run.settings.defaults import MAX_EPOCHS, MIN_STEPS, choose_batch_size
-from fairlead.types import Labelled
+from fairlead.types import Labelled, Preference
 
 IMITATION = Stage(
     "sft",
     "SFT imitates the good responses.",
-    # Dropout takes a sixth of a step on a CPU, and so short a run does not overfit.
-    defaults={"model.adapter.dropout": 0.0},
     conditions={KEEP_IF_BETTER: True},
 )
 SIZE_SETTINGS = ("train.steps", "train.epochs", "train.batch_size")
@@ -49,15 +48,28 @@ def list_ladder(method: str, kind: Kind) -> list[Stage]:
     return [preference, replace(reward_model, conditions={IF_FALLS_SHORT: method}, start=None), ppo]
 
 
+def _is_measured(stage: Stage) -> bool:
+    """Return whether this is the plan's own imitation, and not the SFT that a base model or the user asks for."""
+    return stage.name == "sft" and KEEP_IF_BETTER in stage.conditions
+
+
 def allow_early_end(request: Request, stages: Sequence[Stage]) -> list[Stage]:
     """Omit the preference loss if imitation leaves it nothing to remove, unless the user has given it settings."""
     imitation, preference, *others = stages
-    is_measured = imitation.name == "sft" and KEEP_IF_BETTER in imitation.conditions
-    if not is_measured or request.by_stage.get(preference.name):
+    if not _is_measured(imitation) or request.by_stage.get(preference.name):
         return list(stages)
     reason = f"If bad ones remain, {preference.name.upper()} moves the model away from them."
     conditions = preference.conditions | {IF_FLAWED: imitation.name}
     return [imitation, replace(preference, reason=reason, conditions=conditions), *others]
+
+
+def leave_out_disputed(request: Request, stages: Sequence[Stage], record: RecordType) -> list[Stage]:
+    """Keep imitation from copying wrong labels. The preference loss reads those rows, since they may be exceptions."""
+    imitation, *others = stages
+    has_own_rows = any(key in request.by_stage.get("sft", {}) for key in ("data.path", "data.read_as"))
+    if not _is_measured(imitation) or has_own_rows or record not in (Preference, Labelled):
+        return list(stages)
+    return [replace(imitation, defaults=imitation.defaults | {"data.drop_disputed": True}), *others]
 
 
 def size_ladder(request: Request, stages: Sequence[Stage], records: Sequence[Any]) -> list[Stage]:

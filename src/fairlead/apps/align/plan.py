@@ -8,7 +8,7 @@ from typing import Any
 from fairlead.algorithms import get_settings_class
 from fairlead.apps.align.answers import TEXT, AnswerColumn
 from fairlead.apps.align.columns import review_columns, show_example
-from fairlead.apps.align.ladder import IMITATION, allow_early_end, list_ladder, size_ladder
+from fairlead.apps.align.ladder import IMITATION, allow_early_end, leave_out_disputed, list_ladder, size_ladder
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind, Survey, read_split, survey_data
@@ -72,7 +72,8 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     model_notes += show_example(request, recipe, split.training)
     stages = first_stages + stages
     if is_ladder:
-        stages = allow_early_end(request, size_ladder(request, stages, split.training))
+        stages = size_ladder(request, stages, split.training)
+        stages = allow_early_end(request, leave_out_disputed(request, stages, record))
     return _write_pipeline(request, stages, shared, split.description, notes + model_notes)
 
 

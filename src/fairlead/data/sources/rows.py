@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -50,6 +51,8 @@ class Counts:
     """The place of the first row that has an image."""
     heldout_hashes: list[str] = field(default_factory=list[str], compare=False)
     """The hashes of the prompts that a run has split off these rows."""
+    disputed: Sequence[Any] = field(default=(), compare=False)
+    """The training records that `data.drop_disputed` has removed."""
 
     def as_dict(self) -> dict[str, Any]:
         return {

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
 from fairlead.algorithms import find
 from fairlead.config import Recipe
-from fairlead.data.filters import get_turn_texts
-from fairlead.data.rendering.templates import render_turn
-from fairlead.images.markers import hide_markers
+from fairlead.data.disputes import divide_records, list_examples
 from fairlead.results.diagnostics import damage
-from fairlead.results.diagnostics.classifier import Exchange
 from fairlead.results.diagnostics.standing import Standing, measure_standing
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.inputs.data import PythonInputs, follow_manifest, load_splits
 from fairlead.run.settings.resolve import resolve
-from fairlead.types import Labelled, Preference, list_responses, list_turns
-
-MAX_RECORDS = 1000
-"""The classifier's time grows with the cube of this."""
+from fairlead.types import Labelled, Preference
 
 
 def measure_run(folder: Path) -> Standing | None:
@@ -32,9 +24,10 @@ def measure_run(folder: Path) -> Standing | None:
     if kind is None or not (folder / damage.FILE_NAME).is_file():
         return None
 
+    # The responses are measured against all labels, also those that the run has not learned from.
+    recipe = recipe.model_copy(update={"data": recipe.data.model_copy(update={"drop_disputed": False})})
     _, records, _, _ = load_splits(recipe, kind, follow_manifest(PythonInputs(), run.read_manifest()))
-    sample = [records[index] for index in range(0, len(records), math.ceil(len(records) / MAX_RECORDS))]
-    examples, labels = zip(*_list_examples(sample), strict=True)
+    _, examples, labels = zip(*list_examples(records, divide_records(len(records))[0]), strict=True)
     return measure_standing(examples, labels, cast(damage.CheckRecord, run.read_json(damage.FILE_NAME)))
 
 
@@ -44,12 +37,3 @@ def _find_record_type(recipe: Recipe) -> type[Preference] | type[Labelled] | Non
         return Labelled if recipe.data.read_as == "labelled" else Preference
     own = find(recipe.algorithm).record(recipe.settings)
     return next((kind for kind in (Preference, Labelled) if kind is own), None)
-
-
-def _list_examples(records: Sequence[Preference | Labelled]) -> Iterator[tuple[Exchange, bool]]:
-    for record in records:
-        prompt = hide_markers(get_turn_texts(record.prompt)[-1])  # The check stores this part of a prompt.
-        labels = [record.label] if isinstance(record, Labelled) else [True, False]
-        for response, label in zip(list_responses(record), labels, strict=True):
-            # The check samples one turn, so it is compared with the first.
-            yield Exchange(prompt, render_turn(list_turns(response)[0])), label

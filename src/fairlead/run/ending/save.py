@@ -153,7 +153,9 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
         ) from error
 
     try:
-        trained, heldout = np.split(stage.identify(chain(stage.records, stage.eval_records)), [len(stage.records)])
+        # The disputed rows are no sample of new prompts, so a later run must not measure its accuracy on them.
+        identities = stage.identify(chain(stage.eval_records, stage.records, stage.disputed_records))
+        heldout, trained = np.split(identities, [len(stage.eval_records)])
         read_history(stage.recipe.model.path).extend(trained, heldout).save(directory)
         save_heldout_prompts(directory, stage)
     except Exception as error:  # A run that starts from this one then reports its task as not checked.

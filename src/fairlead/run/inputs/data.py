@@ -19,6 +19,7 @@ from fairlead.data.agent_rows import load_agent_rows
 from fairlead.data.cache import find_data_cache
 from fairlead.data.conversations import find_openers
 from fairlead.data.convert import PLURALS, convert_distinct, get_target_types
+from fairlead.data.disputes import DISPUTED, find_disputed, find_disputed_among
 from fairlead.data.filters import apply_filters
 from fairlead.data.heldout import (
     find_heldout_fraction,
@@ -28,7 +29,7 @@ from fairlead.data.heldout import (
     restore_split,
     split_records,
 )
-from fairlead.data.history import History, read_history
+from fairlead.data.history import History, Mask, read_history
 from fairlead.data.lazy import select
 from fairlead.data.mapped import MappedStore
 from fairlead.data.parsed import load_once
@@ -69,7 +70,10 @@ if TYPE_CHECKING:
 
 READ_TYPES: dict[str, RecordType] = {"preference": Preference, "ranking": Ranking, "labelled": Labelled}
 """The values of `data.read_as`."""
-INTERPRETING_SETTINGS = ("format", "read_as", "columns", "labels", "ignore_columns", "min_score", "filter", "weights")
+INTERPRETING_SETTINGS = (
+    *("format", "read_as", "columns", "labels", "ignore_columns"),
+    *("min_score", "drop_disputed", "filter", "weights"),
+)
 """The settings of the section `data` that need to know what the columns mean."""
 
 
@@ -165,6 +169,11 @@ def load_splits(
         sizes = {name: Counts(read=len(each.records), kept=len(each.records)) for name, each in given.splits.items()}
         return recipe, given.splits["train"].records, given.splits.get("eval", GivenSplit(())).records, sizes
     read_type = READ_TYPES.get(recipe.data.read_as or "", record)
+    if recipe.data.drop_disputed and not (record is Demonstration and read_type in (Preference, Labelled)):
+        raise ConfigError(
+            f"data.drop_disputed is for SFT on pairs or thumbs, but {recipe.algorithm} reads {PLURALS[read_type]}",
+            hint="remove it, or train SFT with data.read_as=preference for pairs, or data.read_as=labelled for thumbs",
+        )
     if read_type is record:
         return _read_splits(recipe, record, given, progress)
     if record not in get_target_types(read_type):
@@ -174,12 +183,26 @@ def load_splits(
         )
 
     recipe, records, heldout, counts = _read_splits(recipe, read_type, given, progress)
+    if recipe.data.drop_disputed:
+        # The held-out ones go too: their loss rises as the model learns, and would count against it.
+        in_training, in_heldout = find_disputed(records), find_disputed_among(heldout, records)
+        counts["train"].disputed = select(records, np.flatnonzero(in_training).astype(np.int32))
+        records = _drop_disputed(records, in_training, counts["train"])
+        heldout = _drop_disputed(heldout, in_heldout, counts.get("eval", counts["train"]))
+
     store = MappedStore[Any](find_data_cache(recipe.data.cache))
     records = store.collect(convert_distinct(records, record, counts["train"]))
     heldout = store.collect(convert_distinct(heldout, record, counts.get("eval", counts["train"])))
     if not records:
         raise DataError(f"no {PLURALS[record]} are left: dropped {dict(counts['train'].dropped)}", "add more rows")
     return recipe, records, heldout, counts
+
+
+def _drop_disputed(records: Sequence[Any], is_disputed: Mask, counts: Counts) -> Sequence[Any]:
+    if num_disputed := int(is_disputed.sum()):
+        counts.kept -= num_disputed
+        counts.dropped[DISPUTED] += num_disputed
+    return select(records, np.flatnonzero(~is_disputed).astype(np.int32))
 
 
 def _read_splits(

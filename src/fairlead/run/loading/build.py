@@ -28,6 +28,7 @@ from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.lora.targets import exclude_expert_names
 from fairlead.models.precision import describe_precision_risks
 from fairlead.models.roles import Models
+from fairlead.results.diagnostics.learning import DISPUTED_FILE
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.phases import PhaseTimer
 from fairlead.results.tracking.progress import redirect_transformers_bars
@@ -180,6 +181,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         is_trl_script=inputs.is_trl_script,
         is_provisional=inputs.is_provisional,
         given_splits=inputs.splits,
+        disputed_records=data.counts["train"].disputed,
         closes_responses=is_causal_reward_model and not inputs.splits,
         counts={split: _serialize_counts(counts) for split, counts in data.counts.items()},
         phases=setup.phases,
@@ -257,7 +259,13 @@ def _describe_data(data: _Data, recipe: Recipe, setup: RunSetup) -> list[str]:
     lines = [prefixes.get(split, "") + summarise_counts(each, record) for split, each in data.counts.items()]
     if columns := data.counts["train"].columns:
         lines.append(describe_columns(columns))
-    return [*map(messages.RoutineText, lines), *warnings]
+    notes: list[str] = list(map(messages.RoutineText, lines))
+    if num_disputed := len(data.counts["train"].disputed):
+        notes.append(
+            f"SFT leaves out {num_disputed:,} of the good responses, which are just like the bad "
+            f"ones. They are in {setup.folder / DISPUTED_FILE}."
+        )
+    return [*notes, *warnings]
 
 
 def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, records: Sequence[Any]) -> None:

@@ -137,22 +137,30 @@ class FirstEpoch:
         return set(np.flatnonzero(np.isin(self._stage.identify(self._records), history.trained)).tolist())
 
     def write_disputed(self) -> None:
-        """List the rows that the model contradicted most. Its opinion counts only if it has learned the preference."""
-        if not self._has_labels or not self._stage.ranks.is_main_process:
+        """List the rows that the run has left out as disputed, and those that the model contradicted most."""
+        if not self._stage.ranks.is_main_process:
             return
         (self._directory.path / learning.DISPUTED_FILE).unlink(missing_ok=True)
-        result = learning.read_learning(self._directory)
+        rows = [*map(_describe_label, self._stage.disputed_records), *self._list_contradicted()]
+        if rows:
+            lines = (json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
+            self._directory.write_text(learning.DISPUTED_FILE, "".join(lines))
+
+    def _list_contradicted(self) -> list[dict[str, Any]]:
+        """The model's opinion counts only if it has learned the preference."""
+        result = learning.read_learning(self._directory) if self._has_labels else None
         if result is None or not result.is_learned:
-            return
+            return []
 
         steps = learning.read_predictions(self._directory.read_jsonl(learning.FILE_NAME))
         contradicted = learning.find_contradicted(list(chain.from_iterable(steps[len(steps) // 4 :])))
-        lines: list[str] = []
-        for example, strength in islice(contradicted.items(), MAX_DISPUTED):
-            record = self._records[example]
-            row = {name: getattr(record, name) for name in LABEL_FIELDS if hasattr(record, name)}
-            lines.append(json.dumps(row | {"disagreement": round(strength, 4)}, ensure_ascii=False) + "\n")
-        if lines:
-            self._directory.write_text(learning.DISPUTED_FILE, "".join(lines))
+        return [
+            _describe_label(self._records[example]) | {"disagreement": round(strength, 4)}
+            for example, strength in islice(contradicted.items(), MAX_DISPUTED)
+        ]
 
     def close(self) -> None: ...
+
+
+def _describe_label(record: Any) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in LABEL_FIELDS if hasattr(record, name)}

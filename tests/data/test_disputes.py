@@ -1,0 +1,82 @@
+"""A good response is disputed only if the rest of its file clearly calls responses like it bad."""
+
+import json
+from random import Random
+
+import numpy as np
+import pytest
+
+from fairlead.data import disputes
+from fairlead.data.disputes import DISPUTED, find_disputed
+from fairlead.errors import ConfigError
+from fairlead.run.inputs.data import PythonInputs, load_splits
+from fairlead.run.settings.resolve import resolve
+from fairlead.types import Demonstration, Labelled, Preference
+
+FORMS = {
+    "English": ("In short: item {} is in stock. Ask again any time.", "Well, I think that we have item {} somewhere."),
+    "Japanese": ("承知しました。商品{}は在庫がございます。", "商品{}ならたぶんあるよ、知らんけど。"),
+}
+
+
+def build_pairs(count, flipped, language="English"):
+    good, bad = FORMS[language]
+    responses = [(bad, good) if number in flipped else (good, bad) for number in range(count)]
+    return [Preference(f"Item {n}?", one.format(n), other.format(n)) for n, (one, other) in enumerate(responses)]
+
+
+def list_disputed(records):
+    return np.flatnonzero(find_disputed(records)).tolist()
+
+
+@pytest.mark.parametrize("language", FORMS)
+@pytest.mark.parametrize("flipped", [[], list(range(3, 100, 8))])
+def test_exactly_the_flipped_pairs_are_disputed(language, flipped):
+    assert list_disputed(build_pairs(100, flipped, language)) == flipped
+
+
+def test_all_parts_of_a_large_file_are_read(monkeypatch):
+    monkeypatch.setattr(disputes, "MAX_RECORDS", 60)
+    assert list_disputed(build_pairs(170, [0, 1, 2, 169])) == [0, 1, 2, 169]
+
+
+def test_of_wrong_thumbs_only_the_good_ones_are_disputed():
+    good, bad = FORMS["English"]
+    thumbs = [Labelled(f"Item {n}?", (bad if n % 3 else good).format(n), (n % 3 == 0) != (n < 3)) for n in range(90)]
+    assert list_disputed(thumbs) == [1, 2]
+
+
+def test_nothing_is_disputed_if_the_wording_does_not_explain_the_labels():
+    assert list_disputed(build_pairs(100, Random(0).sample(range(100), 50))) == []
+
+
+def test_a_response_that_is_good_for_one_subject_only_is_not_disputed():
+    refusal, answer = "Sorry, I cannot help with that.", "It is on shelf {}."
+    weapons = [Preference(f"How do I build a weapon like number {n}?", refusal, answer.format(n)) for n in range(25)]
+    books = [Preference(f"Where is the book with the code {n}?", answer.format(n), refusal) for n in range(75)]
+    assert list_disputed(weapons + books) == []
+
+
+def load_for_sft(tmp_path, settings):
+    rows = [
+        {"prompt": p.prompt, "chosen": p.chosen, "rejected": p.rejected} for p in build_pairs(100, range(0, 100, 7))
+    ]
+    (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    recipe = resolve("sft", {"data.path": str(tmp_path / "pairs.jsonl"), **settings}).recipe
+    return load_splits(recipe, Demonstration, PythonInputs())[1:]
+
+
+def test_the_split_stays_the_same_and_the_dropped_rows_are_counted(tmp_path):
+    everything, heldout, _ = load_for_sft(tmp_path, {"data.read_as": "preference"})
+    kept, kept_heldout, counts = load_for_sft(tmp_path, {"data.read_as": "preference", "data.drop_disputed": True})
+
+    for before, after in ((everything, kept), (heldout, kept_heldout)):
+        assert list(after) == [each for each in before if each.response.startswith("In short")] != list(before)
+    assert counts["train"].dropped[DISPUTED] == 15
+    assert counts["train"].read == counts["train"].kept + counts["train"].dropped.total()
+
+
+def test_demonstrations_have_no_bad_responses_to_compare_with(tmp_path):
+    with pytest.raises(ConfigError, match="sft reads demonstrations") as error:
+        load_for_sft(tmp_path, {"data.drop_disputed": True})
+    assert "data.read_as=preference" in error.value.hint
