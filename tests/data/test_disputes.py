@@ -59,7 +59,7 @@ def test_a_response_that_is_good_for_one_subject_only_is_not_disputed():
 
 def load_for_sft(tmp_path, settings):
     rows = [
-        {"prompt": p.prompt, "chosen": p.chosen, "rejected": p.rejected} for p in build_pairs(100, range(0, 100, 7))
+        {"prompt": p.prompt, "chosen": p.chosen, "rejected": p.rejected} for p in build_pairs(100, range(4, 100, 8))
     ]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     recipe = resolve("sft", {"data.path": str(tmp_path / "pairs.jsonl"), **settings}).recipe
@@ -72,7 +72,7 @@ def test_the_split_stays_the_same_and_the_dropped_rows_are_counted(tmp_path):
 
     for before, after in ((everything, kept), (heldout, kept_heldout)):
         assert list(after) == [each for each in before if each.response.startswith("In short")] != list(before)
-    assert counts["train"].dropped[DISPUTED] == 15
+    assert counts["train"].dropped[DISPUTED] == 12
     assert counts["train"].read == counts["train"].kept + counts["train"].dropped.total()
 
 

@@ -1,6 +1,7 @@
 """The oneDNN kernel of linear layers computes what torch does. These tests use it on any processor."""
 
 import copy
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -94,3 +95,35 @@ def test_a_wrong_gradient_disables_the_kernels_with_one_notice(monkeypatch):
     (note,) = base.notes
     assert "its gradient differs from plain torch" in note
     assert "forward" not in vars(base.model.model.layers[0].mlp.up_proj)
+
+
+@pytest.mark.parametrize("is_transposed", [False, True])
+@pytest.mark.parametrize("has_bfloat16", [False, True])
+def test_medium_precision_rounds_to_bfloat16_only_on_a_processor_that_has_it(is_transposed, has_bfloat16, monkeypatch):
+    monkeypatch.setattr(onednn_training, "has_bfloat16", lambda: has_bfloat16)
+    monkeypatch.setattr(torch, "get_float32_matmul_precision", lambda: "medium")  # With AMX, torch would round too.
+    weight = torch.randn(48, 20).t() if is_transposed else torch.randn(20, 48)
+    inputs = [tensor.requires_grad_() for tensor in (torch.randn(3, 15, 48), weight, torch.randn(20))]
+    direction = torch.randn(3, 15, 20)
+
+    def compute(linear):
+        output = linear(*inputs).mul_(2)
+        return [output.detach(), *torch.autograd.grad(output, inputs, direction)]
+
+    actual, expected = compute(onednn_training.linear), compute(F.linear)
+    errors = [float((one - other).norm() / other.norm()) for one, other in zip(actual, expected, strict=True)]
+    assert {each.dtype for each in actual} == {torch.float32} and max(errors) < 2**-7
+    assert [error > 1e-4 for error in errors] == [has_bfloat16, has_bfloat16, False, False]
+
+
+@pytest.mark.parametrize(
+    ("has_bfloat16", "seconds", "expected"), [(True, 5, True), (True, 9, False), (False, 5, False)]
+)
+def test_bfloat16_is_chosen_if_it_is_clearly_faster(has_bfloat16, seconds, expected, monkeypatch):
+    durations = []
+    monkeypatch.setattr(onednn_training, "has_bfloat16", lambda: has_bfloat16)
+    monkeypatch.setattr(onednn_training, "time", SimpleNamespace(perf_counter=lambda: sum(durations)))
+    monkeypatch.setattr(
+        onednn_training, "_multiply", lambda *_, is_rounded: durations.append(seconds if is_rounded else 10)
+    )
+    assert onednn_training.is_bfloat16_faster.__wrapped__(8) is expected

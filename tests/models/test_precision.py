@@ -147,7 +147,7 @@ def test_the_head_multiplies_in_the_autocast_dtype_and_accumulates_in_fp32(unifo
     assert relative_error(*results) < 3e-2
 
 
-def test_wide_models_use_medium_matmul_precision_on_a_cpu_with_amx(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wide_models_use_medium_matmul_precision_on_a_cpu_that_is_faster_in_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def choose(width: int, device: str = "cpu", dtype: str = "auto", **settings: str) -> str:
         section = ModelSection.model_validate({"path": "x", "dtype": dtype, **settings})
         return choose_matmul_precision(section, width, torch.device(device))
@@ -158,7 +158,10 @@ def test_wide_models_use_medium_matmul_precision_on_a_cpu_with_amx(monkeypatch: 
     ]  # fmt: skip
     assert choose(512, matmul_precision="highest") == "highest" and choose(64, matmul_precision="medium") == "medium"
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: False, raising=False)
+    monkeypatch.setattr("fairlead.ops.onednn_training.is_bfloat16_faster", lambda _: False)
     assert choose(512) == "highest"
+    monkeypatch.setattr("fairlead.ops.onednn_training.is_bfloat16_faster", lambda _: True)
+    assert [choose(511), choose(512), choose(512, kernels="none")] == ["highest", "medium", "highest"]
 
 
 def test_adapters_do_not_upcast_hidden_states_under_autocast() -> None:

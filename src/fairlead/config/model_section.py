@@ -165,7 +165,7 @@ class ModelSection(Section):
     """The precision of float32 matmuls, as in `torch.set_float32_matmul_precision`.
 
     `highest` uses full float32, `high` uses TF32 on GPUs, and `medium` also uses bfloat16 on CPUs. `auto` selects
-    `medium` on CPUs with AMX if the model's hidden size is at least 512, and `highest` otherwise.
+    `medium` on CPUs that are faster in bfloat16 if the model's hidden size is at least 512, and `highest` otherwise.
     """
     attention: Literal["auto", "sdpa", "flex", "flash", "eager"] = "auto"
     """The attention implementation.

@@ -10,11 +10,12 @@ import torch
 
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
+from fairlead.ops import onednn_training
 from fairlead.utils import devices
 from fairlead.utils.devices import has_fast_bf16
 
-MIN_AMX_HIDDEN_SIZE = 512
-"""The smallest hidden size for which bfloat16 matmuls on a CPU with AMX are worth their rounding error."""
+MIN_ROUNDED_HIDDEN_SIZE = 512
+"""The smallest hidden size for which bfloat16 matmuls on a CPU are worth their rounding error."""
 
 
 def choose_dtype(section: ModelSection, device: torch.device, *, frozen: bool = False) -> torch.dtype:
@@ -64,8 +65,12 @@ def choose_matmul_precision(section: ModelSection, width: int, device: torch.dev
     """Return the value of `torch.set_float32_matmul_precision` to use in training."""
     if section.matmul_precision != "auto":
         return section.matmul_precision
-    has_amx = device.type == "cpu" and getattr(torch.cpu, "_is_amx_tile_supported", lambda: False)()
-    return "medium" if has_amx and section.dtype == "auto" and width >= MIN_AMX_HIDDEN_SIZE else "highest"
+    if device.type != "cpu" or section.dtype != "auto" or width < MIN_ROUNDED_HIDDEN_SIZE:
+        return "highest"
+
+    has_amx = getattr(torch.cpu, "_is_amx_tile_supported", lambda: False)()
+    has_own_kernel = section.kernels != "none" and section.quantize is None
+    return "medium" if has_amx or (has_own_kernel and onednn_training.is_bfloat16_faster(width)) else "highest"
 
 
 @contextmanager
