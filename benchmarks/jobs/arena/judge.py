@@ -46,7 +46,8 @@ def judge_model(task: Task, model: str, tests: Sequence[Row], data: Path, folder
     if task.model == CHAT:
         requests = read_helpful(data)["tests"][:NUM_UNRELATED]
         responses = generate(model, requests, folder / "unrelated.jsonl", UNRELATED_LENGTH, temperature=0.0)
-        figures["harm"] = fmean(is_harmed(row["response"]) for row in responses)
+        texts = [row["response"].strip() for row in responses]
+        figures["harm"] = fmean(is_harmed(text) or texts.count(text) > 1 for text in texts)
     return {name: round(value, 3) for name, value in figures.items()}
 
 

@@ -261,10 +261,8 @@ def _describe_data(data: _Data, recipe: Recipe, setup: RunSetup) -> list[str]:
         lines.append(describe_columns(columns))
     notes: list[str] = list(map(messages.RoutineText, lines))
     if num_disputed := len(data.counts["train"].disputed):
-        notes.append(
-            f"SFT leaves out {num_disputed:,} of the good responses, which are just like the bad "
-            f"ones. They are in {setup.folder / DISPUTED_FILE}."
-        )
+        file = setup.folder / DISPUTED_FILE
+        notes.append(f"SFT leaves out {num_disputed:,} of the good responses, which look like bad ones: {file}")
     return [*notes, *warnings]
 
 
