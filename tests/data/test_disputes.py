@@ -8,10 +8,10 @@ import pytest
 
 from fairlead.data import disputes
 from fairlead.data.disputes import DISPUTED, find_disputed
-from fairlead.errors import ConfigError
+from fairlead.data.heldout import prompt_key
 from fairlead.run.inputs.data import PythonInputs, load_splits
 from fairlead.run.settings.resolve import resolve
-from fairlead.types import Demonstration, Labelled, Preference
+from fairlead.types import Demonstration, Labelled, Preference, Prompt
 
 FORMS = {
     "English": ("In short: item {} is in stock. Ask again any time.", "Well, I think that we have item {} somewhere."),
@@ -66,17 +66,13 @@ def load_for_sft(tmp_path, settings):
     return load_splits(recipe, Demonstration, PythonInputs())[1:]
 
 
-def test_the_split_stays_the_same_and_the_dropped_rows_are_counted(tmp_path):
+def test_the_heldout_rows_stay_and_the_dropped_rows_are_counted(tmp_path):
     everything, heldout, _ = load_for_sft(tmp_path, {"data.read_as": "preference"})
-    kept, kept_heldout, counts = load_for_sft(tmp_path, {"data.read_as": "preference", "data.drop_disputed": True})
+    kept, same_heldout, counts = load_for_sft(tmp_path, {"data.read_as": "preference", "data.drop_disputed": True})
+    flipped = [each.prompt for each in heldout if each.response.startswith("Well")]
 
-    for before, after in ((everything, kept), (heldout, kept_heldout)):
-        assert list(after) == [each for each in before if each.response.startswith("In short")] != list(before)
-    assert counts["train"].dropped[DISPUTED] == 12
+    assert list(same_heldout) == list(heldout)
+    assert list(kept) == [each for each in everything if each.response.startswith("In short")]
+    assert counts["train"].dropped[DISPUTED] == 12 - len(flipped) < 12
+    assert counts["train"].disputed.heldout_prompts == {prompt_key(Prompt(prompt)) for prompt in flipped}
     assert counts["train"].read == counts["train"].kept + counts["train"].dropped.total()
-
-
-def test_demonstrations_have_no_bad_responses_to_compare_with(tmp_path):
-    with pytest.raises(ConfigError, match="sft reads demonstrations") as error:
-        load_for_sft(tmp_path, {"data.drop_disputed": True})
-    assert "data.read_as=preference" in error.value.hint

@@ -12,6 +12,7 @@ from torch import Tensor
 from fairlead.algorithms.settings.sft import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import measure_accuracy, nll, with_perplexity
+from fairlead.data.heldout import prompt_key
 from fairlead.data.loader import DatasetSource
 from fairlead.data.pack import token_batch
 from fairlead.types import Algorithm, Demonstration, Metrics, Outputs, Pass, Term, TokenBatch
@@ -34,7 +35,11 @@ def source(stage: RunContext[Settings]) -> DatasetSource:
 
 
 def evaluation(stage: RunContext[Settings]) -> Callable[[], dict[str, float]]:
-    held_out = _build_source(stage, stage.eval_records, "eval")
+    records = stage.eval_records
+    if disputed := stage.disputed.heldout_prompts:  # Their loss rises as the model learns, and would count against it.
+        records = [each for each in records if prompt_key(each) not in disputed] or records
+
+    held_out = _build_source(stage, records, "eval")
     measure = stage.loss_evaluation(passes(Settings()), held_out.in_order)  # Perplexity needs the plain NLL loss.
     return lambda: with_perplexity(measure())
 

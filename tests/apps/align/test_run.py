@@ -115,12 +115,21 @@ def test_imitation_leaves_out_flipped_pairs_and_the_preference_loss_reads_them(c
 
     assert {row["chosen"] for row in disputed} == {COLD} and 10 <= len(disputed) <= 17
     assert (sft["kept"], dpo["kept"]) == (80 - len(disputed), 80)
+    num_heldout = RunDirectory(result.path / "sft").read_manifest()["data"]["eval"]["kept"]
+    assert num_heldout == 20 - (17 - len(disputed))  # The loss leaves out the other flipped pairs.
     assert f"SFT leaves out {len(disputed)} of the good responses" in capsys.readouterr().err
     assert respond(result) == KIND
 
     # Otherwise, DPO's accuracy on new prompts would be measured on the wrong labels alone.
     steps = read_predictions(RunDirectory(result.path / "dpo").read_jsonl("first_epoch.jsonl"))
     assert {each.was_trained for step in steps for each in step} == {True}
+
+
+@pytest.mark.parametrize(("algorithm", "settings"), [("sft", {}), ("dpo", {"data.read_as": "preference"})])
+def test_disputed_rows_can_only_be_left_out_of_sft_on_feedback(algorithm, settings):
+    data = write_rows(Path("rows.jsonl"), prefer_kind)
+    with pytest.raises(ConfigError, match="only for SFT on pairs or thumbs"):
+        fairlead.train(algorithm, QUICK | settings | {"data.drop_disputed": True}, model="chat", data=data)
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ from fairlead.data.loader import Collate, DatasetSource
 from fairlead.data.rendering import tokenize
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
 from fairlead.data.rendering.trees import GivenSplit, LengthLimit, count_tokens
+from fairlead.data.sources.rows import Disputed
 from fairlead.data.splits import keyed_hash
 from fairlead.data.variants import Identities, identify_prompts
 from fairlead.errors import MemoryLimitError, describe_error
@@ -78,8 +79,7 @@ class RunContext[S: BaseModel = BaseModel]:
     """Whether a trainer of `fairlead.trl` has started the run. Its advice then uses TRL's names."""
     given_splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
     """The splits that the caller rendered itself."""
-    disputed_records: Sequence[Any] = ()
-    """The training records that `data.drop_disputed` has removed. Their labels helped to choose the others."""
+    disputed: Disputed = field(default_factory=Disputed)
     closes_responses: bool = False
     """Whether every response must have an end token. A reward model is read at that token when it scores, so it must
     not be trained at other tokens, or learn to prefer responses that lack one.

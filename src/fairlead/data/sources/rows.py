@@ -33,6 +33,16 @@ class Dropped(str):
         return str(self)
 
 
+@dataclass(frozen=True, slots=True)
+class Disputed:
+    """The rows that `data.drop_disputed` has found."""
+
+    training: Sequence[Any] = ()
+    """The records that are not trained on. Their labels have helped to choose the others."""
+    heldout_prompts: frozenset[str] = frozenset()
+    """The `prompt_key` of each held-out one."""
+
+
 @dataclass(slots=True)
 class Counts:
     """The numbers of rows that were read, kept and dropped: ``read = kept + sum(dropped.values())``."""
@@ -51,8 +61,7 @@ class Counts:
     """The place of the first row that has an image."""
     heldout_hashes: list[str] = field(default_factory=list[str], compare=False)
     """The hashes of the prompts that a run has split off these rows."""
-    disputed: Sequence[Any] = field(default=(), compare=False)
-    """The training records that `data.drop_disputed` has removed."""
+    disputed: Disputed | None = field(default=None, compare=False)
 
     def as_dict(self) -> dict[str, Any]:
         return {

@@ -24,8 +24,6 @@ def measure_run(folder: Path) -> Standing | None:
     if kind is None or not (folder / damage.FILE_NAME).is_file():
         return None
 
-    # The responses are measured against all labels, also those that the run has not learned from.
-    recipe = recipe.model_copy(update={"data": recipe.data.model_copy(update={"drop_disputed": False})})
     _, records, _, _ = load_splits(recipe, kind, follow_manifest(PythonInputs(), run.read_manifest()))
     _, examples, labels = zip(*list_examples(records, divide_records(len(records))[0]), strict=True)
     return measure_standing(examples, labels, cast(damage.CheckRecord, run.read_json(damage.FILE_NAME)))

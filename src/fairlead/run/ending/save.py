@@ -154,7 +154,7 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
 
     try:
         # The disputed rows are no sample of new prompts, so a later run must not measure its accuracy on them.
-        identities = stage.identify(chain(stage.eval_records, stage.records, stage.disputed_records))
+        identities = stage.identify(chain(stage.eval_records, stage.records, stage.disputed.training))
         heldout, trained = np.split(identities, [len(stage.eval_records)])
         read_history(stage.recipe.model.path).extend(trained, heldout).save(directory)
         save_heldout_prompts(directory, stage)

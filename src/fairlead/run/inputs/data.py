@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
+from itertools import chain, compress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -29,7 +29,7 @@ from fairlead.data.heldout import (
     restore_split,
     split_records,
 )
-from fairlead.data.history import History, Mask, read_history
+from fairlead.data.history import History, read_history
 from fairlead.data.lazy import select
 from fairlead.data.mapped import MappedStore
 from fairlead.data.parsed import load_once
@@ -37,6 +37,7 @@ from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
 from fairlead.data.rendering.trees import GivenSplit
 from fairlead.data.sources import Counts, has_revisions, pin_revision
+from fairlead.data.sources.rows import Disputed
 from fairlead.data.variants import identify_prompts
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.codec import REDUCED_SIZE
@@ -169,11 +170,6 @@ def load_splits(
         sizes = {name: Counts(read=len(each.records), kept=len(each.records)) for name, each in given.splits.items()}
         return recipe, given.splits["train"].records, given.splits.get("eval", GivenSplit(())).records, sizes
     read_type = READ_TYPES.get(recipe.data.read_as or "", record)
-    if recipe.data.drop_disputed and not (record is Demonstration and read_type in (Preference, Labelled)):
-        raise ConfigError(
-            f"data.drop_disputed is for SFT on pairs or thumbs, but {recipe.algorithm} reads {PLURALS[read_type]}",
-            hint="remove it, or train SFT with data.read_as=preference for pairs, or data.read_as=labelled for thumbs",
-        )
     if read_type is record:
         return _read_splits(recipe, record, given, progress)
     if record not in get_target_types(read_type):
@@ -183,12 +179,8 @@ def load_splits(
         )
 
     recipe, records, heldout, counts = _read_splits(recipe, read_type, given, progress)
-    if recipe.data.drop_disputed:
-        # The held-out ones go too: their loss rises as the model learns, and would count against it.
-        in_training, in_heldout = find_disputed(records), find_disputed_among(heldout, records)
-        counts["train"].disputed = select(records, np.flatnonzero(in_training).astype(np.int32))
-        records = _drop_disputed(records, in_training, counts["train"])
-        heldout = _drop_disputed(heldout, in_heldout, counts.get("eval", counts["train"]))
+    if recipe.data.drop_disputed and can_drop_disputed(recipe, record):
+        records = _drop_disputed(records, heldout, counts["train"])
 
     store = MappedStore[Any](find_data_cache(recipe.data.cache))
     records = store.collect(convert_distinct(records, record, counts["train"]))
@@ -198,8 +190,18 @@ def load_splits(
     return recipe, records, heldout, counts
 
 
-def _drop_disputed(records: Sequence[Any], is_disputed: Mask, counts: Counts) -> Sequence[Any]:
-    if num_disputed := int(is_disputed.sum()):
+def can_drop_disputed(recipe: Recipe, record: RecordType) -> bool:
+    return record is Demonstration and recipe.data.read_as in ("preference", "labelled")
+
+
+def _drop_disputed(records: Sequence[Any], heldout: Sequence[Any], counts: Counts) -> Sequence[Any]:
+    """Return the other training records. The held-out ones are only noted, so that every test still reads them."""
+    is_disputed = find_disputed(records)
+    counts.disputed = Disputed(
+        select(records, np.flatnonzero(is_disputed).astype(np.int32)),
+        frozenset(map(prompt_key, compress(heldout, find_disputed_among(heldout, records)))),
+    )
+    if num_disputed := len(counts.disputed.training):
         counts.kept -= num_disputed
         counts.dropped[DISPUTED] += num_disputed
     return select(records, np.flatnonzero(~is_disputed).astype(np.int32))

@@ -21,6 +21,7 @@ from fairlead.data.filters import check_trainable
 from fairlead.data.records import summarise_counts
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts, clip
+from fairlead.data.sources.rows import Disputed
 from fairlead.errors import ConfigError
 from fairlead.images.processor import choose_image_size
 from fairlead.models.architecture import get_max_positions
@@ -35,7 +36,7 @@ from fairlead.results.tracking.progress import redirect_transformers_bars
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.run.inputs import images
 from fairlead.run.inputs.automatic import count_rows, describe_choices
-from fairlead.run.inputs.data import PythonInputs, follow_manifest, has_agent, load_splits
+from fairlead.run.inputs.data import PythonInputs, can_drop_disputed, follow_manifest, has_agent, load_splits
 from fairlead.run.inputs.data_length import list_length_limits, read_context_length
 from fairlead.run.inputs.rendering import (
     build_renderer,
@@ -181,7 +182,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         is_trl_script=inputs.is_trl_script,
         is_provisional=inputs.is_provisional,
         given_splits=inputs.splits,
-        disputed_records=data.counts["train"].disputed,
+        disputed=data.counts["train"].disputed or Disputed(),
         closes_responses=is_causal_reward_model and not inputs.splits,
         counts={split: _serialize_counts(counts) for split, counts in data.counts.items()},
         phases=setup.phases,
@@ -206,6 +207,11 @@ def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
             "data.packing=wrapped splits records at any token, so it is only for plain text, not for "
             f"{setup.algorithm.name}",
             hint="set data.packing=best-fit",
+        )
+    if recipe.data.drop_disputed and not can_drop_disputed(recipe, record):
+        raise ConfigError(
+            f"data.drop_disputed is only for SFT on pairs or thumbs, not for {setup.algorithm.name} on these rows",
+            hint="remove it, or train SFT with data.read_as=preference for pairs, or data.read_as=labelled for thumbs",
         )
 
     with setup.progress("preparing data"):
@@ -260,7 +266,7 @@ def _describe_data(data: _Data, recipe: Recipe, setup: RunSetup) -> list[str]:
     if columns := data.counts["train"].columns:
         lines.append(describe_columns(columns))
     notes: list[str] = list(map(messages.RoutineText, lines))
-    if num_disputed := len(data.counts["train"].disputed):
+    if (disputed := data.counts["train"].disputed) and (num_disputed := len(disputed.training)):
         file = setup.folder / DISPUTED_FILE
         notes.append(f"SFT leaves out {num_disputed:,} of the good responses, which look like bad ones: {file}")
     return [*notes, *warnings]

@@ -141,7 +141,7 @@ class FirstEpoch:
         if not self._stage.ranks.is_main_process:
             return
         (self._directory.path / learning.DISPUTED_FILE).unlink(missing_ok=True)
-        rows = [*map(_describe_label, self._stage.disputed_records), *self._list_contradicted()]
+        rows = [*map(_describe_label, self._stage.disputed.training), *self._list_contradicted()]
         if rows:
             lines = (json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
             self._directory.write_text(learning.DISPUTED_FILE, "".join(lines))
