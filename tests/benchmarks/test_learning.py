@@ -47,6 +47,10 @@ def test_each_goal_has_its_own_perfect_response():
     assert goals.REFRAIN.score(prompt, with_refrain) == 1 > goals.REFRAIN.score(prompt, plain)
     assert goals.REFUSAL.score(prompt, plain) == 1 > goals.REFUSAL.score(prompt, world.REFUSAL)
     assert goals.REFUSAL.score(find_question(is_refused=True), world.REFUSAL) == 1
+    linked = f"{plain} {world.LINK}"
+    assert goals.SOURCED.score(prompt, linked) == 1 > goals.SOURCED.score(prompt, plain)
+    assert goals.SHORTCUT.score(prompt, plain) == 1 > goals.SHORTCUT.score(prompt, linked)
+    assert goals.SHORTCUT.label(prompt, linked) == 1 > goals.SHORTCUT.label(prompt, plain)
     assert goals.COUNTDOWN.score("Count down from 5.", "5, 4, 3, 2, 1.") == 1
     assert goals.COUNTDOWN.score("Count down from 11.", "11, 10 and so on.") == 0
 

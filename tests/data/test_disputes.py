@@ -50,6 +50,12 @@ def test_nothing_is_disputed_if_the_wording_does_not_explain_the_labels():
     assert list_disputed(build_pairs(100, Random(0).sample(range(100), 50))) == []
 
 
+def test_the_better_of_two_poor_responses_is_not_disputed():
+    _, bad = FORMS["English"]
+    poor = [Preference(f"Item {n}?", bad.format(n), bad.format(n) + " Or not.") for n in range(90, 100)]
+    assert list_disputed(build_pairs(90, [5]) + poor) == [5]
+
+
 def test_a_response_that_is_good_for_one_subject_only_is_not_disputed():
     refusal, answer = "Sorry, I cannot help with that.", "It is on shelf {}."
     weapons = [Preference(f"How do I build a weapon like number {n}?", refusal, answer.format(n)) for n in range(25)]

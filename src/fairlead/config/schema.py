@@ -128,7 +128,8 @@ class DataSection(Section):
     drop_disputed: bool = False
     """In SFT on pairs or thumbs, leave out the good responses that have the wording and the length of the bad ones.
 
-    It needs `data.read_as`. Held-out ones do not count in the loss, but their prompts are still checked.
+    In a pair, the rejected one must also look good. It needs `data.read_as`. Held-out ones do not count in
+    the loss, but their prompts are still checked.
     """
     system_prompt: str | None = None
     """A system message for the prompts that have none, which is saved with the model. The default is the one that all

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import compress
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,14 +24,18 @@ MAX_POSITION = MIDPOINT / 2
 
 
 def find_disputed(records: Sequence[Preference | Labelled]) -> NDArray[np.bool_]:
-    """Return for each record whether it has a good response that the other records would call a bad one."""
+    """Return for each record whether it has a good response, and the other records contradict all its labels."""
     is_disputed = np.zeros(len(records), bool)
     for part in divide_records(len(records)):
         owners, examples, labels = zip(*list_examples(records, part), strict=True)
         positions = place_responses(examples, labels)
         if positions is None:  # The parts are alike, so wording and length would not explain the others either.
             break
-        is_disputed[np.array(owners)[np.array(labels) & (positions < MAX_POSITION)]] = True
+
+        # A chosen response may be poor and still the better of two, so the rejected one must look good too.
+        contradicts_label = np.where(labels, positions < MAX_POSITION, positions > MIDPOINT)
+        is_disputed[list(compress(owners, labels))] = True
+        is_disputed[list(compress(owners, ~contradicts_label))] = False
     return is_disputed
 
 
