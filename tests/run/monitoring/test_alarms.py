@@ -130,6 +130,25 @@ def test_the_start_of_retention_neither_causes_nor_hides_a_loss_alarm(tmp_path, 
     assert _read_alarms(directory) == expected
 
 
+@pytest.mark.parametrize(
+    ("later_terms", "expected"),
+    [
+        ([(0.6, 3.7), (0.4, 0.1)], []),
+        ([(3.0, 3.7), (0.4, 0.1)], [(14, "loss_spike")]),
+        ([(0.6, 3.7)] * 4, [(16, "loss_spike")]),
+    ],
+    ids=["one unlikely response", "spike", "diverging"],
+)
+def test_one_unlikely_preferred_response_raises_no_loss_alarm(tmp_path, later_terms, expected):
+    directory = _create_run_directory(tmp_path)
+    steps = [
+        {"loss": own + term / 2, "loss/dpo": own, "loss/preferred_likelihood": term}
+        for own, term in [*[(0.4, 0.1)] * 12, *later_terms]
+    ]
+    _feed_metrics(Alarms(directory, print), steps)
+    assert _read_alarms(directory) == expected
+
+
 def test_zero_rewards_before_the_first_update_raise_no_alarm(tmp_path: Path) -> None:
     directory, zero = _create_run_directory(tmp_path), HEALTHY | {"rewards/chosen": 0.0, "rewards/rejected": 0.0}
     _feed_metrics(Alarms(directory, print), [zero, HEALTHY, zero])

@@ -39,7 +39,8 @@ def check_loss(now: Values, history: History) -> Finding | None:
     for age in range(0 if history.is_last_step else 1, min(SUSTAINED_STEPS, len(losses))):
         peak = losses[-1 - age]
         earlier = losses[: -1 - age]
-        if _is_spike(peak, earlier, min_rise) and (not age or 2 * losses[-1] < peak + median(earlier)):
+        is_over = _is_spike(peak, earlier, min_rise) and (not age or 2 * losses[-1] < peak + median(earlier))
+        if is_over and not _is_only_in_likelihood(history, age):
             return _report_spike(history, "loss", age)
     norms = [norm for norm in history.recent.get("grad_norm", [])[:-1] if norm > 0]
     if not is_policy_gradient or len(norms) < MIN_STEPS:
@@ -54,6 +55,14 @@ def _is_spike(loss: float, earlier: Sequence[float], min_rise: float) -> bool:
         return False
     low, middle, high = quantiles(earlier, n=4)
     return loss - middle > max(MAX_DEVIATION * (high - low), min_rise, abs(middle) / 2)
+
+
+def _is_only_in_likelihood(history: History, age: int) -> bool:
+    """The added likelihood term spikes at every preferred response that is unlikely, such as one with a wrong label."""
+    terms = {name: values for name, values in history.recent.items() if name.startswith("loss/") and len(values) > age}
+    if terms.pop("loss/preferred_likelihood", None) is None:
+        return False
+    return not any(_is_spike(values[-1 - age], values[: -1 - age], MIN_RISE) for values in terms.values())
 
 
 def _report_spike(history: History, name: str, age: int) -> Finding:
