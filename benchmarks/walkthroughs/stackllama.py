@@ -26,7 +26,7 @@ from fairlead.results.diagnostics.win_rates import Outcome, estimate_controlled_
 
 OUT = results_file.BENCHMARKS / "results" / "stackllama.json"
 START = "sft"
-POLICIES = ("published", "defaults", "ppo", "no_links")
+POLICIES = ("published", "shortcuts", "ppo")
 TOP_K = {"sampled": 0, "greedy": 1}
 LIMITS = {"data.max_length": 176, "data.max_prompt_length": 48, "max_new_tokens": 128}
 """These are the limits of the pipeline's PPO stages."""

@@ -228,8 +228,8 @@ def test_the_135m_walkthroughs_use_safeguards_and_an_encoder_as_reward(run, file
 
 
 @pytest.mark.slow
-def test_the_135m_stackllama_has_an_independent_judge_and_four_objectives(run, files, tmp_path):
-    policies = ["ppo", "no_links", "defaults", "published"]
+def test_the_135m_stackllama_has_an_independent_judge_and_three_objectives(run, files, tmp_path):
+    policies = ["ppo", "shortcuts", "published"]
     settings = dict.fromkeys(("reward_model", "judge_model"), str(files / "classifier"))
     settings |= {"stages.best_of_8.num_prompts": 2, "stages.best_of_8.max_new_tokens": 4}
     settings |= {f"stages.{stage}.ppo.max_new_tokens": 4 for stage in policies}
@@ -247,6 +247,7 @@ def test_the_135m_stackllama_has_an_independent_judge_and_four_objectives(run, f
         metrics = {metric for row in read_rows(tmp_path / stage / "metrics.jsonl") for metric in row}
         assert "eval/judge" in metrics
         assert ("interventions/repetition_penalty" in metrics) == (stage != "published")
+        assert ("interventions/formatting_penalty" in metrics) == (stage == "ppo")
 
 
 @pytest.mark.slow

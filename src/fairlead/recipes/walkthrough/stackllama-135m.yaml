@@ -1,6 +1,6 @@
 # StackLLaMA (Beeching et al. 2023) with SmolLM2-135M: packed SFT with LoRA on an 8-bit base model, a merge, a reward
 # model from the votes, and PPO on the 8-bit merged model. A second reward model, which learns from other questions,
-# judges the responses. Four PPO stages compare objectives, and `ppo` is the main one.
+# judges the responses. Three PPO stages compare objectives, and `ppo` is the main one.
 #
 #   fairlead pipeline walkthrough/stackllama-135m                # downloads the data
 #   fairlead pipeline walkthrough/stackllama-135m data.path=FOLDER_OF_DUMPS
@@ -57,7 +57,7 @@ stages:
     evaluation: 0.1
   sft:
     train: sft
-    model: {path: "${model}", quantize: 8bit}
+    model: {path: "${model}", quantize: 8bit, adapter: {rank: 16, alpha: 32, dropout: 0.05}}  # As in the source.
     data: "${shared.data}"
     data.path: "${prepared}/sft.parquet"
     data.loss_on: all
@@ -86,26 +86,13 @@ stages:
     model: "${shared.policy}"
     data: "${shared.data}"
     data.path: "${prepared}/prompts.parquet"
-    ppo:
-      reward: "${reward}"
-      eval_rewards: {judge: "${judge}"}
-      missing_eos_penalty: 2  # The votes favour long answers, and the reward model cannot see that one was cut off.
-  no_links:  # Both reward models like links, so the previous stage learns to invent them.
+    ppo: {reward: "${reward}", eval_rewards: {judge: "${judge}"}}
+  shortcuts:  # Both reward models like long answers and links. This stage lacks the two defaults that correct that.
     train: ppo
     model: "${shared.policy}"
     data: "${shared.data}"
     data.path: "${prepared}/prompts.parquet"
-    train.interventions: [+repetition_penalty, +off_topic_penalty]  # A mix of rewards does not get these by default.
-    ppo:
-      # The weight is three standard deviations of the scores of the page's reward model. Scale it to your own.
-      reward: ["${reward}", {rule: contains, weight: -0.45, arguments: {texts: [http]}}]
-      eval_rewards: {judge: "${judge}"}
-      missing_eos_penalty: 2
-  defaults:
-    train: ppo
-    model: "${shared.policy}"
-    data: "${shared.data}"
-    data.path: "${prepared}/prompts.parquet"
+    train.interventions: [-unfinished_penalty, -formatting_penalty]
     ppo: {reward: "${reward}", eval_rewards: {judge: "${judge}"}}
   published:  # The original's objective: the raw score, and a KL penalty that aims at 6 nats.
     train: ppo
@@ -119,4 +106,4 @@ stages:
       reward_scaling: none
       kl_coef: 0.2
       adaptive_kl: {target: 6, horizon: 240}  # As in the original, the horizon is a sixth of the run's responses.
-  report: {report: [sft, reward, ppo, no_links, defaults, published]}
+  report: {report: [sft, reward, ppo, shortcuts, published]}
