@@ -10,6 +10,8 @@ from fairlead.ops.masked import sequence_sums
 from fairlead.types import Mean, Metrics, Outputs, PreferenceBatch, TokenBatch
 
 SUM_OVER_TOKENS = LengthSettings()
+MIN_FALL = 1.0
+"""A response has fallen if it has lost this many nats. One that is nearly certain, as after SFT, can hardly rise."""
 
 
 def response_sums(values: Tensor, batch: TokenBatch, form: LengthSettings = SUM_OVER_TOKENS) -> Tensor:
@@ -77,7 +79,7 @@ def pair_metrics(outputs: Outputs, batch: PreferenceBatch, rewards: Tensor) -> M
     if getattr(batch, "reference_logprobs", None) is not None:
         chosen_log_ratios = log_ratios(outputs, batch)[batch.chosen]
         metrics["logps/chosen_change"] = Mean(chosen_log_ratios.sum(), pairs)
-        metrics["logps/chosen_fallen"] = Mean((chosen_log_ratios < 0).sum(), pairs)
+        metrics["logps/chosen_fallen"] = Mean((chosen_log_ratios < -MIN_FALL).sum(), pairs)
     return metrics | token_metrics(outputs, batch)
 
 
