@@ -2,9 +2,8 @@
 
     FAIRLEAD_DATA=FOLDER make bench NAME=commands ARGS="--cases dpo"
 
-Fairlead starts with empty caches. TRL only trains, without its gradient checkpointing, except in a second run of
-`grpo-rounds` that gives its smallest peak. Unsloth also trains `sft`.
-Every side runs to its end, which takes TRL hours for the large files and
+Fairlead starts with empty caches. The peers only train, in their fastest set-up on this machine, which `fastest`
+finds. Unsloth also trains the cases of SFT. Every side runs to its end, which takes TRL hours for the large files and
 the online cases, unless `--steps` shortens them. The models that PPO starts from are kept in the working folder, and
 the results file keeps the cases that were not run.
 """
@@ -20,7 +19,6 @@ import sys
 import tempfile
 import time
 from contextlib import chdir
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +27,9 @@ from benchmarks.common import results_file
 from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT, TASKS, split_task
 from benchmarks.speed.command_rows import READERS
+from benchmarks.speed.fastest import list_features
 from benchmarks.speed.protocol import ROOT
-from benchmarks.speed.repeat import repeat_with_trl, repeat_with_unsloth
+from benchmarks.speed.repeat import repeat_at_best
 from benchmarks.speed.table import format_commands
 from huggingface_hub.constants import HF_HOME
 
@@ -40,6 +39,8 @@ from fairlead.ops import onednn
 CASES = ("sft", "dpo", "grpo-rounds", "grpo", "grpo-openings", *(f"{name}-large" for name in READERS), "ppo")
 LARGE_SCALE = 10
 OPENINGS = ("grpo.reward=benchmarks.common.rewards:long_words", "grpo.max_new_tokens=24")
+REWARDS = {"grpo-rounds": "variety", "grpo-openings": "long_words"}
+"""The functions in `benchmarks.common.rewards` that TRL gets."""
 TWO_ROUNDS = (
     "train.steps=2 train.batch_size=8 grpo.rollout_size=8 grpo.num_samples=4 grpo.max_new_tokens=96 "
     "grpo.reward=benchmarks.common.rewards:variety model.adapter.rank=16 model.adapter.alpha=32 "
@@ -94,24 +95,18 @@ def measure_case(name: str, model: str, data: Path, steps: int | None) -> dict[s
     sides["fairlead"] = {**figures, "shares": shares, "verdict": summary["verdict"]["result"]}
     print("fairlead", sides["fairlead"], flush=True)
 
-    peers: dict[str, dict[str, Any]] = {"trl": {}}
-    if name == "grpo-rounds":
-        peers = {"trl": {"reward": "variety"}, "trl-checkpointing": {"reward": "variety", "checkpointing": True}}
-    elif name.startswith("grpo-openings"):
-        peers = {"trl": {"reward": "long_words"}}
-    repetitions = {side: partial(repeat_with_trl, run, **options) for side, options in peers.items()}
-    if name == "sft":
-        repetitions["unsloth"] = partial(repeat_with_unsloth, run)
-    for side, repeat in repetitions.items():
-        rounds = repeat()
-        sides[side] = {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"]}
-        print(side, sides[side], flush=True)
+    options = {"reward": REWARDS[task]} if (task := name.removesuffix("-large")) in REWARDS else {}
+    for peer in ("trl", "unsloth") if algorithm == "sft" else ("trl",):
+        setup, rounds = repeat_at_best(run, peer, **options)
+        sides[peer] = {"seconds": sum(each["seconds"] for each in rounds), "peak": rounds[-1]["peak"], "setup": setup}
+        print(peer, sides[peer], flush=True)
 
     return {
         "case": name,
         "model": Path(model).name,
         "commit": results_file.read_commit(),
         "processor": onednn.cpu_name(),
+        "features": list_features(),
         "threads": torch.get_num_threads(),
         "steps": summary["steps"],
         "has_default_length": steps is None,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from benchmarks.speed.fastest import Job, Setup, find_fastest, list_features
 from benchmarks.speed.protocol import ROOT, Round, Worker
 from benchmarks.speed.run import OLD_TRL, TRL
 
@@ -76,9 +78,21 @@ def repeat_with_trl(run: Path, out: Path | None = None, **overrides: Any) -> lis
     return worker.rounds
 
 
-def repeat_with_unsloth(run: Path) -> list[Round]:
-    """Return the figures of each step of an SFT run."""
-    with closing(Worker(UNSLOTH, "unsloth_side", build_job(run))) as worker:
-        while not worker.is_finished:
-            worker.run_round()
-    return worker.rounds
+def repeat_at_best(run: Path, peer: str, **overrides: Any) -> tuple[Setup, list[Round]]:
+    """Return the fastest set-up of "trl" or "unsloth" on this machine, and the figures of each step with it."""
+    job = build_job(run) | overrides
+    python = UNSLOTH if peer == "unsloth" else OLD_TRL if job["algorithm"] == "ppo" else TRL
+
+    def run_steps(job: Job, num_steps: float) -> list[Round]:
+        with closing(Worker(python, f"{peer}_side", job)) as worker:
+            while not worker.is_finished and len(worker.rounds) < num_steps:
+                worker.run_round()
+        return worker.rounds
+
+    setup = find_fastest(job, list_features(), run_steps)
+
+    # The first steps cannot show this gain: the reference reads each pair once, instead of in every epoch.
+    num_rows = len(read_training_rows(resolve(run / "recipe.yaml").recipe))
+    if job["algorithm"] == "dpo" and num_rows < len(job["rows"]):
+        setup["precomputed_pairs"] = num_rows
+    return setup, run_steps(job | setup, math.inf)

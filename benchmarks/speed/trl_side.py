@@ -1,10 +1,11 @@
-"""Trains with TRL in float32 and in micro-batches of its default size. The job decides on gradient checkpointing.
+"""Trains with TRL. Unless the job says otherwise, it uses float32, padding and micro-batches of its default size.
 
 PPO needs the old TRL, and gives the value model an adapter too. RAFT is `generate` followed by an SFTTrainer.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Any
 
@@ -35,6 +36,7 @@ class Run(TrainerCallback):
             self.model = self.load_policy()
         self.prompts = [self.render(row["prompt"]) for row in job["rows"]]
         self.responses = job["prompts"] * job["samples"]
+        self.num_steps = job["rounds"]
 
     def render(self, text: str) -> str:
         if not self.tokenizer.chat_template:
@@ -43,7 +45,12 @@ class Run(TrainerCallback):
         return self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
 
     def load_policy(self) -> Any:
-        return AutoModelForCausalLM.from_pretrained(self.job["model"], dtype=torch.float32)
+        return AutoModelForCausalLM.from_pretrained(self.job["model"], dtype=self.dtype)
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Weights that are trained stay in float32, and use bfloat16 through autocast."""
+        return torch.bfloat16 if self.job.get("bfloat16") and self.job["adapter"] else torch.float32
 
     def load_classifier(self, path: str | None = None) -> Any:
         options = {"num_labels": 1, "dtype": torch.float32, "pad_token_id": self.tokenizer.pad_token_id}
@@ -66,7 +73,7 @@ class Run(TrainerCallback):
             "lr_scheduler_type": self.job.get("schedule", "constant"),
             "seed": self.job["seed"],
             "use_cpu": True,
-            "bf16": False,
+            "bf16": self.job.get("bfloat16", False),
             "gradient_checkpointing": self.job.get("checkpointing", False),
             "save_strategy": "no",
             "report_to": [],
@@ -86,9 +93,22 @@ class Run(TrainerCallback):
         self.figures = {"tokens": sum(map(len, responses)), "score": sum(scores) / len(scores)}
         return scores
 
+    def on_train_begin(self, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+        self.num_steps = state.max_steps  # Packing can change it.
+
     def on_step_end(self, *_: Any, **__: Any) -> None:
-        while end_round(**self.figures) == "save":
+        while end_round(**self.figures, num_steps=self.num_steps) == "save":
             self.model.save_pretrained("model")
+
+
+def pack_steps(run: Run, rows: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the options that pack about as many tokens into one row as a step has, so that the steps stay the same."""
+    texts = [row["prompt"] + row["completion"] for row in rows]
+    if run.tokenizer.chat_template:
+        texts = run.tokenizer.apply_chat_template(texts, tokenize=False)
+    lengths = [len(ids) + 1 for ids in run.tokenizer(texts).input_ids]
+    length = max(*lengths, math.ceil(sum(lengths) / run.job["rounds"]))
+    return {"packing": True, "max_length": length, "per_device_train_batch_size": 1, "gradient_accumulation_steps": 1}
 
 
 def train_offline(run: Run) -> None:
@@ -102,6 +122,14 @@ def train_offline(run: Run) -> None:
     arguments = run.build_arguments(run.job["prompts"])
     if "likelihood_weight" in run.job:
         arguments |= {"loss_type": ["sigmoid", "sft"], "loss_weights": [1.0, run.job["likelihood_weight"]]}
+    if run.job.get("layout") == "padding_free":
+        arguments |= {"padding_free": True, "max_length": None}
+    if run.job.get("layout") == "packing":
+        arguments |= pack_steps(run, rows)
+    if num_pairs := run.job.get("precomputed_pairs"):
+        rows = rows[:num_pairs]  # The others repeat them.
+        arguments |= {"precompute_ref_log_probs": True, "max_steps": run.job["rounds"]}
+
     trainer = getattr(trl, f"{name}Trainer")(
         model=run.model,
         args=getattr(trl, f"{name}Config")(num_train_epochs=1, train_sampling_strategy="sequential", **arguments),

@@ -1,4 +1,4 @@
-"""Runs TRL's side of SFT on a model that Unsloth has loaded, in float32 and without 4 bits or checkpointing."""
+"""Runs TRL's side of SFT on a model that Unsloth has loaded, without 4 bits or checkpointing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ os.environ["UNSLOTH_DISABLE_STATISTICS"] = "1"
 
 from unsloth import FastLanguageModel  # isort: skip  # It must be imported before TRL, which it patches.
 
-import torch
 from benchmarks.speed import trl_side
 from benchmarks.speed.protocol import end_round
 
@@ -18,7 +17,7 @@ class Run(trl_side.Run):
     def load_policy(self) -> Any:
         options = {"use_gradient_checkpointing": False}
         model, _ = FastLanguageModel.from_pretrained(
-            self.job["model"], dtype=torch.float32, load_in_4bit=False, use_exact_model_name=True, **options
+            self.job["model"], dtype=self.dtype, load_in_4bit=False, use_exact_model_name=True, **options
         )
         adapter = self.job["adapter"]
         return FastLanguageModel.get_peft_model(model, r=adapter["rank"], lora_alpha=adapter["alpha"], **options)

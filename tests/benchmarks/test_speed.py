@@ -2,6 +2,7 @@
 
 from benchmarks.common.tables import RESULTS, read
 from benchmarks.speed import table
+from benchmarks.speed.fastest import find_fastest
 
 
 def test_the_steady_rate_leaves_out_the_start_and_the_end_of_the_process():
@@ -37,3 +38,15 @@ def test_the_pages_have_the_tables_and_the_results_have_their_commits():
     assert table.format_sampling(speed) in method and table.format_phases(commands) in method
     assert table.format_runs(times) in method
     assert all(case["commit"] for case in (times, *speed["cases"], *commands["cases"]))
+
+
+def test_a_peer_keeps_the_changes_that_shorten_its_whole_run():
+    def run_steps(job, count):
+        """Packing makes the steps shorter here, but so many more of them that the run takes longer."""
+        seconds, num_steps = {None: (4, 50), "padding_free": (3, 50), "packing": (1, 400)}[job.get("layout")]
+        seconds /= 2 if job.get("bfloat16") else 1
+        return [{"seconds": 30}, *[{"seconds": seconds, "num_steps": num_steps}] * (count - 1)]
+
+    job = {"algorithm": "sft", "prompts": 4, "samples": 1, "rounds": 50}
+    assert find_fastest(job, ["avx2"], run_steps) == {"layout": "padding_free"}
+    assert find_fastest(job, ["avx512_bf16"], run_steps) == {"bfloat16": True, "layout": "padding_free"}
