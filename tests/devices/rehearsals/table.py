@@ -1,7 +1,9 @@
-"""Writes the manual's table of what fits where: python -m tests.devices.rehearsals.table."""
+"""Writes the manual's table of what fits where, or some of its rows: python -m tests.devices.rehearsals.table [JOB...]."""
 
 import contextlib
+import os
 import re
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -28,11 +30,15 @@ def format_row(job, report):
 
 
 def main():
-    lines = [f"| {' | '.join(COLUMNS)} |", "|---" * len(COLUMNS) + "|"]
-    for job in (JOBS | SHARDED_JOBS).values():
+    os.environ["TOKENIZERS_PARALLELISM"] = "false"  # Ranks are forked, and would wait for threads that they lack.
+    before, table, after = re.split(r"<!-- /?rehearsals -->", GUIDE.read_text("utf-8"))
+    jobs = JOBS | SHARDED_JOBS
+    rows = dict(zip(jobs, table.strip().splitlines()[2:], strict=True)) if sys.argv[1:] else {}
+
+    for name in sys.argv[1:] or jobs:
         with TemporaryDirectory() as folder, contextlib.chdir(folder):
-            lines.append(format_row(job, plan_job(job)))
-    before, _, after = re.split(r"<!-- /?rehearsals -->", GUIDE.read_text("utf-8"))
+            rows[name] = format_row(jobs[name], plan_job(jobs[name]))
+    lines = [f"| {' | '.join(COLUMNS)} |", "|---" * len(COLUMNS) + "|", *rows.values()]
     GUIDE.write_text("\n".join([f"{before}<!-- rehearsals -->", *lines, f"<!-- /rehearsals -->{after}"]), "utf-8")
 
 
