@@ -25,10 +25,12 @@ from typer.testing import CliRunner
 
 import fairlead
 from fairlead.apps.cli import app
+from fairlead.apps.pipeline import result as pipeline_result
 from fairlead.apps.pipeline.run import _Execution
 from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import ConfigError, FairleadError, Interrupted, MemoryLimitError, RunError
 from fairlead.results.diagnostics.learning import read_predictions
+from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils.files import file_sha256
 
@@ -246,6 +248,26 @@ def test_a_new_reply_for_one_subject_only_is_a_gain():
 
     assert verdict["metric"] == "accuracy" and verdict["change"]["low"] > 0.25
     assert "The figures are those of dpo" in verdict["cause"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("harmful", "stage", "outcome"), [("dpo", "sft", "improved"), ("sft dpo", "dpo", "damaged")])
+def test_harm_that_only_the_final_comparison_finds_leaves_an_earlier_sound_model(monkeypatch, harmful, stage, outcome):
+    judge_chain = pipeline_result._judge_chain
+
+    def find_harm(runs, *arguments):
+        verdict, record = judge_chain(runs, *arguments)
+        if runs[-1].name in harmful:
+            verdict.result = Result.DAMAGED
+        return verdict, record
+
+    monkeypatch.setattr(pipeline_result, "_judge_chain", find_harm)
+    result = align()
+    assert list_decisions(result.summary) == {"sft": "kept", "dpo": "kept"}
+    assert (result.summary["model_stage"], result.verdict["result"]) == (stage, outcome)
+    weights = (file_sha256(folder / "model" / "model.safetensors") for folder in (result.path, result.path / stage))
+    assert len(set(weights)) == 1
+    assert any("dpo is: damaged" in each for each in result.verdict["warnings"]) == (stage == "sft")
 
 
 @pytest.mark.slow

@@ -147,3 +147,14 @@ def choose_chain(runs: Sequence[Path]) -> list[Path]:
 
     final = next(filter(qualifies, reversed(continued)), continued[-1])
     return continued[: continued.index(final) + 1]
+
+
+def list_fallbacks(chain: Sequence[Path]) -> list[list[Path]]:
+    """Return the beginnings of a chain that end with a kept model which showed no harm, the longest first."""
+    from fairlead.results.diagnostics.outcome import read_verdict
+
+    def is_sound(run: Path) -> bool:
+        decision = read_decision(run)
+        return decision is not None and decision.is_better and read_verdict(run).is_usable
+
+    return [list(chain[:length]) for length in range(len(chain) - 1, 0, -1) if is_sound(chain[length - 1])]

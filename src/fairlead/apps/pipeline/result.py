@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from fairlead.apps.pipeline.decisions import choose_chain, read_decision
+from fairlead.apps.pipeline.decisions import choose_chain, list_fallbacks, read_decision
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json, read_omitted
 from fairlead.apps.pipeline.spec import IF_REWARD_WORKS, PipelineStage, read_pipeline
 from fairlead.data import history
@@ -29,8 +29,20 @@ CAVEATS = (Result.DAMAGED, Result.WORSE, Result.OVEROPTIMISED, Result.SPECIALISE
 def publish_result(stage: PipelineStage) -> None:
     """Hand over the best model of the stage's runs, judged against the model that the first began with."""
     runs = list_subject_runs(stage)
+    scratch = stage.folder / ".comparison"
     chain = choose_chain(runs)
-    verdict, record = _judge_chain(chain, stage.folder / ".comparison", _summarise_metric(runs, chain))
+    verdict, record = _judge_chain(chain, scratch, _summarise_metric(runs, chain))
+
+    # Each stage was compared only with the one before it, so small harms may have added up to a large one.
+    for shorter in () if verdict.is_usable else list_fallbacks(chain):
+        earlier, earlier_record = _judge_chain(shorter, scratch, _summarise_metric(runs, shorter))
+        if earlier.result in (Result.IMPROVED, Result.SPECIALISED):
+            earlier.warnings.append(
+                f"The model is that of {shorter[-1]}, because compared with the first model, the verdict on "
+                f"{chain[-1]} is: {verdict.title}."
+            )
+            chain, verdict, record = shorter, earlier, earlier_record
+            break
     verdict.warnings += _describe_failed_rewards(stage)
 
     summary = _hand_over(stage.home, runs, chain, verdict, record)
