@@ -9,6 +9,8 @@ import torch
 from peft import LoraConfig, inject_adapter_in_model
 from torch import Tensor, nn
 
+from fairlead.models.fast import lora_layers
+from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.quantize import keep_weight_layout
 from fairlead.ops import onednn
 from fairlead.rollout.engines import packed_linear as module
@@ -104,6 +106,15 @@ def test_every_fp32_layer_is_packed_once_and_only_for_small_batches(monkeypatch:
         for rows in (module.MAX_ROWS, 3, 1):
             network(torch.randn(rows, WIDTHS[0]))
     assert packed_shapes == [WIDTHS[::-1]] * 3
+
+
+def test_a_short_prompt_packs_no_layer_with_an_adapter(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "build_packed_matmul", lambda *_: pytest.fail("a weight was copied"))
+    model = _build_lora_network()
+    lora_layers.install(model, FastPaths(), None)
+    assert lora_layers.is_installed(model.first)
+    with torch.no_grad(), prepack_linears(model):
+        model(torch.randn(1, 5, WIDTHS[0]))
 
 
 def test_a_network_above_the_size_limit_is_not_packed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -50,7 +50,10 @@ def prepack_linears(network: Any, frozen: FrozenWeights | None = None) -> Iterat
     has_tower = hasattr(network, "config") and is_multimodal(network.config)
     tower_weights = set(list_other_modalities(network).values()) if has_tower else set()
     layers = [module for module in network.modules() if is_packable(module) and module.weight not in tower_weights]
-    with replace_forwards({layer: _PackedForward(layer, frozen) for layer in layers}, network):
+
+    # A LoRA layer passes a prompt to its parts as plain rows, which would be taken for decoding and cost a copy.
+    parts = {part for layer in layers for part in layer.modules() if part is not layer}
+    with replace_forwards({layer: _PackedForward(layer, frozen) for layer in layers if layer not in parts}, network):
         yield
 
 
