@@ -186,3 +186,18 @@ def test_a_resumed_run_on_mapped_data_equals_a_run_on_data_in_memory(variant, mo
     weights, manifest = train("mapped", tmp_path / "cache")
     torch.testing.assert_close(weights, expected, rtol=0, atol=0)
     assert manifest["data"] == expected_manifest["data"] and len(list_pieces(tmp_path / "cache")) > 1
+
+
+@pytest.mark.parametrize("count", [40, 43])
+def test_saving_a_collected_sequence_encodes_only_what_was_not_written(count, tmp_path, monkeypatch):
+    monkeypatch.setattr(mapped, "PIECE_BYTES", 100)
+    encoded = []
+
+    def encode(text):
+        encoded.append(text)
+        return text.encode()
+
+    texts = [f"{number:010}" for number in range(count)]
+    store = MappedStore(tmp_path, encode, bytes.decode)
+    _, names = store.save(store.collect(texts))
+    assert encoded == texts + texts[40:] and store.load(names) == texts

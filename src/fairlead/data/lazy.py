@@ -56,6 +56,8 @@ def transform[T, U](convert: Callable[[T], U], items: Sequence[T]) -> Sequence[U
 def concatenate[T](*parts: Sequence[T]) -> Sequence[T]:
     if not any(isinstance(part, LazyList) for part in parts):
         return list(chain.from_iterable(parts))
+    if len(parts) == 1:
+        return parts[0]
     starts = [0, *accumulate(map(len, parts))]
 
     def get(index: int) -> T:

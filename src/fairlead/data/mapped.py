@@ -27,6 +27,17 @@ PIECE_BYTES = 8 << 20
 SUFFIX = ".arrow"
 
 
+class _Collected[T](LazyList[T]):
+    """The pieces that have been written to ``folder`` under ``names``, followed by a ``rest`` that is in memory."""
+
+    def __init__(self, pieces: Sequence[Sequence[T]], folder: Path | None, names: list[str]) -> None:
+        items = concatenate(*pieces)
+        super().__init__(len(items), items.__getitem__)
+        self.folder = folder
+        self.names = names
+        self.rest = concatenate(*pieces[len(names) :])
+
+
 @dataclass(slots=True)
 class MappedStore[T]:
     """Stores sequences in the cache ``folder``. Without a folder, or if it cannot be written, they stay in memory."""
@@ -39,11 +50,16 @@ class MappedStore[T]:
 
     def collect(self, items: Iterable[T]) -> Sequence[T]:
         """Return a sequence of ``items``. Consecutive reads of one position give the same object."""
-        return self._store(items, writes_last=False)[0]
+        pieces, names = self._store(items, writes_last=False)
+        return _Collected(pieces, self.folder, names) if names else concatenate(*pieces)
 
     def save(self, items: Iterable[T]) -> tuple[Sequence[T], list[str] | None]:
         """Like `collect`, but also return the names from which `load` restores them, or None if writing failed."""
-        return self._store(items, writes_last=True)
+        if isinstance(items, _Collected) and items.folder == self.folder:
+            _, last_names = self.save(items.rest)
+            return items, None if last_names is None else items.names + last_names
+        pieces, names = self._store(items, writes_last=True)
+        return concatenate(*pieces), names if len(names) == len(pieces) else None
 
     def load(self, names: Sequence[str]) -> Sequence[T] | None:
         """Return a saved sequence, or None if one of its files is missing or damaged."""
@@ -52,7 +68,8 @@ class MappedStore[T]:
             return None
         return list(pieces[0]) if len(pieces) == 1 else concatenate(*pieces)
 
-    def _store(self, items: Iterable[T], *, writes_last: bool) -> tuple[Sequence[T], list[str] | None]:
+    def _store(self, items: Iterable[T], *, writes_last: bool) -> tuple[list[Sequence[T]], list[str]]:
+        """Return the pieces, and the names of the first ones, which have been written."""
         pieces = list[Sequence[T]]()
         names = list[str]()
         for group, blobs, is_full in self._group(items):
@@ -67,7 +84,7 @@ class MappedStore[T]:
                 pieces[-1] = mapped if is_full else group
             except OSError as error:
                 self._give_up(error, is_quiet=not is_full)
-        return concatenate(*pieces), names if len(names) == len(pieces) else None
+        return pieces, names
 
     def _group(self, items: Iterable[T]) -> Iterator[tuple[list[T], list[bytes], bool]]:
         """Yield the items of each piece, their encodings, and whether the piece is full."""
