@@ -72,14 +72,13 @@ def _bracket(host: str) -> str:
 
 
 def _bind(host: str, port: int) -> socket.socket:
-    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    """Listen at once, so that a browser which opens the URL before the app has started waits for it."""
+    is_ipv6 = ":" in host
+    family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
     try:
-        listener.bind((host, port))
+        return socket.create_server((host, port), family=family, dualstack_ipv6=is_ipv6 and socket.has_dualstack_ipv6())
     except (OSError, OverflowError) as error:
-        listener.close()
         raise RunError(f"cannot listen on {host}:{port}: {error}", hint="choose a different --port") from error
-    return listener
 
 
 def _load_token(file: Path) -> str:
