@@ -230,6 +230,9 @@ def test_an_adapter_that_transformers_added_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_process_that_has_imported_the_trainer_exits_in_silence():
-    program = "from fairlead.run.start import import_trainer; import_trainer()"
+@pytest.mark.parametrize("function", ["import_trainer", "import_transformers"])
+def test_a_process_that_has_frozen_its_imports_exits_in_silence(function):
+    program = (
+        f"import gc; from fairlead.run import start; start.{function}(); assert gc.get_freeze_count(); import peft"
+    )
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stderr == b""

@@ -10,6 +10,7 @@ import typer
 import yaml
 
 from fairlead.apps.cli.output import AsJson, Ranks, Verbose, print_result
+from fairlead.run.start import freeze_imports
 from fairlead.utils import messages
 from fairlead.utils.files import refuse_overwrite
 
@@ -41,7 +42,8 @@ def align(
     from fairlead.results.tracking import RunDirectory
 
     messages.show_details(verbose)
-    plan = plan_alignment(dict(map(parse_override, settings or [])))
+    with freeze_imports():  # The plan reads the data first, and then imports transformers for the tokenizer.
+        plan = plan_alignment(dict(map(parse_override, settings or [])))
     if save_plan is not None:
         text = yaml.safe_dump(plan, sort_keys=False, allow_unicode=True)
         refuse_overwrite(save_plan, "--save-plan", is_own=lambda path: path.read_bytes() == text.encode())

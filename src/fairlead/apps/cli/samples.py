@@ -22,6 +22,7 @@ from fairlead.apps.cli.output import (
     Temperature,
     print_result,
 )
+from fairlead.run.start import import_transformers
 
 Demonstrations = Annotated[
     str | None,
@@ -81,6 +82,7 @@ def generate(
 
     The file has one row per response. If the command is interrupted, run it again to resume.
     """
+    import_transformers()
     from fairlead.config.files import parse_override
     from fairlead.inference.samples.generate import describe
     from fairlead.inference.samples.generate import generate as run_generate
@@ -110,6 +112,7 @@ def score(
     as_json: AsJson = False,
 ) -> None:
     """Score the responses in a file with a reward."""
+    import_transformers()
     from fairlead.inference.samples.score import describe, score_file
 
     result = score_file(run, file, settings or [], out=out, min_score=min_score, top_share=top_share)
@@ -208,6 +211,7 @@ def evaluate(
 
     Each metric has a 95 % interval. The results are written to the folder evaluation/ of each run.
     """
+    import_transformers()
     from fairlead.evaluation import evaluate as run
     from fairlead.rollout.pairwise_judge import Judge
 

@@ -21,6 +21,7 @@ from fairlead.apps.cli.output import (
     print_result,
 )
 from fairlead.errors import ConfigError
+from fairlead.run.start import import_transformers
 
 Policy = Annotated[str, typer.Argument(help="A finished run, a model folder, a GGUF file or a Hub ID.")]
 Host = Annotated[str, typer.Option(help="Address to listen on.")]
@@ -48,6 +49,7 @@ def chat(
 
     Type /help in the chat to list its commands.
     """
+    import_transformers()
     from fairlead.config.files import parse_override
     from fairlead.inference.chat import chat as run
 
@@ -106,6 +108,7 @@ def export(
 
     If llama.cpp is installed, the file's outputs are checked against those of the original model.
     """
+    import_transformers()
     from fairlead.inference.export import describe
     from fairlead.inference.export import export as run
 
@@ -156,6 +159,7 @@ def compare(
     if prompts is None:
         raise ConfigError("compare has no prompts", hint="add --prompts FILE, or --vote to judge held-out prompts")
 
+    import_transformers()
     from fairlead.evaluation.compare import compare as run
     from fairlead.evaluation.show import print_comparison
     from fairlead.rollout.pairwise_judge import Judge
@@ -223,6 +227,7 @@ def merge(
 
     The merged model is written only if its outputs match those of the adapter.
     """
+    import_transformers()
     from fairlead.models.merge import describe
     from fairlead.models.merge import merge as run_merge
 
