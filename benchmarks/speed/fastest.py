@@ -44,7 +44,7 @@ def find_fastest(job: Job, features: Sequence[str], run_steps: Callable[[Job, in
     num_steps = min(job["rounds"], max(MIN_TRIAL_STEPS, round(TRIAL_SHARE * job["rounds"])))
 
     def measure(setup: Setup) -> float:
-        _, *steps = run_steps({**job, **setup}, num_steps)
+        _, *steps = run_steps({**job, **setup}, num_steps)[:num_steps]
         seconds = fmean(each["seconds"] for each in steps) * steps[0]["num_steps"]
         print(f"trial of {setup}: about {seconds:.0f} s for all steps", flush=True)
         return seconds

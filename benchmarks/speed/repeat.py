@@ -83,10 +83,18 @@ def repeat_at_best(run: Path, peer: str, **overrides: Any) -> tuple[Setup, list[
     job = build_job(run) | overrides
     python = UNSLOTH if peer == "unsloth" else OLD_TRL if job["algorithm"] == "ppo" else TRL
 
+    whole_runs: list[tuple[Job, list[Round]]] = []
+
     def run_steps(job: Job, num_steps: float) -> list[Round]:
+        """A trial that has all steps of a short job also runs its end, so that it need not be repeated."""
+        if (known := next((rounds for each, rounds in whole_runs if each == job), None)) is not None:
+            return known
+        is_whole = num_steps >= job["rounds"]
         with closing(Worker(python, f"{peer}_side", job)) as worker:
-            while not worker.is_finished and len(worker.rounds) < num_steps:
+            while not worker.is_finished and (is_whole or len(worker.rounds) < num_steps):
                 worker.run_round()
+        if is_whole:
+            whole_runs.append((job, worker.rounds))
         return worker.rounds
 
     setup = find_fastest(job, list_features(), run_steps)

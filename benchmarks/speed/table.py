@@ -145,7 +145,7 @@ def list_runs(task: Case, arm: str) -> list[Case]:
 def format_runs(times: Case) -> str:
     """Return a row for each task and side, with the figures of its seeds."""
     forms = {"rounds": "d", "cpu_seconds": ".0f", "score": ".2f", "kl": ".1f"}
-    titles = {"fairlead": "Fairlead", "refills": "with `max_refills=3`"}
+    titles = {"fairlead": "Fairlead"}
     rows: list[list[str]] = []
     for task in times["cases"]:
         for arm in task["seeds"][0]:
@@ -165,6 +165,21 @@ def format_runs(times: Case) -> str:
     )
 
 
+def format_interfaces(interfaces: Case) -> str:
+    def compare(seconds: Case, side: str, plain: str) -> str:
+        if side not in seconds:
+            return ""
+        ratio = f" ({seconds[plain] / seconds[side]:.1f}x)" if plain in seconds else ""
+        return f"{seconds[side]:.1f}{ratio}"
+
+    sides = (("command", "plain_script"), ("call", "plain_call"))
+    rows = [
+        [case["job"], case["size"], *(compare(case["seconds"], *each) for each in sides)]
+        for case in interfaces["cases"]
+    ]
+    return format_table(("job", "input", "seconds of the command", "of the Python call"), rows)
+
+
 def format_phases(commands: Case) -> str:
     rows: list[list[str]] = []
     for case in sort_commands(commands):
@@ -177,6 +192,7 @@ if __name__ == "__main__":
     tables = {
         "commands": (format_headline, format_commands, format_unsloth, format_phases),
         "speed": (format_comparison, format_sides, format_sampling),
+        "interfaces": (format_interfaces,),
         "time-to-result": (format_runs,),
     }
     print(*(table(read(name)) for name, formats in tables.items() for table in formats), sep="\n\n")

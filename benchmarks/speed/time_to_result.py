@@ -31,7 +31,7 @@ from benchmarks.speed.run import TRL
 
 from fairlead.data.sources.write import write_jsonl
 
-TASKS, SEEDS = ("sentiment", "digits", "long_words"), range(3)
+TASKS, SEEDS = ("sentiment", "digits", "long_words"), range(1)
 NUM_PROMPTS, NUM_TESTS = 160, 128
 TRL_RATES = (1e-4, 3e-4)
 TOLERANCE, WINDOW, MAX_ROUNDS = 0.05, 3, 40
@@ -45,8 +45,8 @@ def judge(task: str, folder: Path | None, tests: list[Row]) -> Run:
     return figures | {"examples": result["texts"][:3]}
 
 
-def run_fairlead(job: dict[str, Any], tests: list[Row], settings: dict[str, Any]) -> Run:
-    settings = {"grpo.max_new_tokens": NEW_TOKENS, "seed": job["seed"], **settings}
+def run_fairlead(job: dict[str, Any], tests: list[Row]) -> Run:
+    settings = {"grpo.max_new_tokens": NEW_TOKENS, "seed": job["seed"]}
     with closing(Worker(sys.executable, "fairlead_side", job | {"settings": settings})) as worker:
         while not worker.is_finished:
             worker.run_round()
@@ -92,11 +92,7 @@ def measure_task(task: str, rows: list[Row], tests: list[Row], work: Path) -> di
     for seed in SEEDS:
         job = {"algorithm": "grpo", "model": GPT2, "rows": rows, "reward": task, "seed": seed}
         job |= {"prompts": 4, "samples": 8, "steps_per_round": 1, "max_new_tokens": NEW_TOKENS}
-        arms = {"fairlead": {}} | ({"refills": {"grpo.max_refills": 3}} if task == "digits" else {})
-        runs = {
-            arm: run_once(work / f"{task}-{seed}-{arm}.json", partial(run_fairlead, job, tests, settings))
-            for arm, settings in arms.items()
-        }
+        runs = {"fairlead": run_once(work / f"{task}-{seed}-fairlead.json", partial(run_fairlead, job, tests))}
         for rate in TRL_RATES:
             run = partial(run_trl, job, tests, rate, runs["fairlead"]["score"] - TOLERANCE)
             runs[f"trl-{rate:g}"] = run_once(work / f"{task}-{seed}-trl-{rate:g}.json", run)

@@ -1,4 +1,4 @@
-"""Writes the manual's table of what fits where, or some of its rows: python -m tests.devices.rehearsals.table [JOB...]."""
+"""Writes the manual's table of what fits where: python -m tests.devices.rehearsals.table [JOB...]."""
 
 import contextlib
 import os
