@@ -107,6 +107,19 @@ def test_the_reference_point_is_computed_over_the_whole_step(algorithm: Any, par
     assert split == pytest.approx(whole, abs=1e-12)
 
 
+def test_a_chosen_response_has_fallen_only_if_it_has_lost_more_than_a_nat() -> None:
+    model = make_models()
+    logprobs = list(measure(model, iter([preference_batch(TREES, packed=True, pad_id=0)]), TREES))
+    losses = (-2.0, 0.01, 0.9, 1.1)
+    reference_logprobs = [
+        row
+        for (chosen, rejected), loss in zip(logprobs, losses, strict=True)
+        for row in (chosen + loss / len(chosen), rejected)
+    ]
+    batch = preference_batch(TREES, packed=True, pad_id=0, reference_logprobs=reference_logprobs)
+    assert backward(model, dpo.passes(dpo.Settings()), [batch])["logps/chosen_fallen"] == 0.25
+
+
 def test_rankings_of_two_give_the_same_loss_and_gradient_as_pairs() -> None:
     def run(batches: list[Any], passes: Any) -> tuple[Any, float]:
         model = build_tiny_models(("reward",), dtype=torch.float64, architecture="opt")

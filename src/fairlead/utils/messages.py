@@ -99,6 +99,11 @@ def keep_brief() -> Iterator[None]:
         _shown.reset(token)
 
 
+def is_brief() -> bool:
+    """Return whether this is within `keep_brief`, and the user has not asked for details."""
+    return _shown.get() is not None and not is_verbose()
+
+
 def log(text: str) -> None:
     """Log a message at the level INFO, unless it is a `WarningText` or a `DetailText`."""
     record(text)

@@ -18,6 +18,7 @@ from fairlead.results.diagnostics.rules.rule import Finding, History, Rule, Valu
 from fairlead.results.tracking.run_directory import RunDirectory
 from fairlead.rollout.rewards.settings import FunctionSource, RuleSource, sources
 from fairlead.types import Progress
+from fairlead.utils import messages
 
 GUIDE = "docs/guides/troubleshooting.md"
 
@@ -128,7 +129,12 @@ class Alarms:
         fix = format_fix(finding.fix)
         row = {"step": step, "alarm": name, "cause": cause, "message": str(finding), "evidence": list(evidence)}
         self._directory.append("alarms.jsonl", [row | {"fix": fix, "help": f"{GUIDE}#{cause}"}])
-        lines = [f"alarm at step {step}: {name}: {finding}", *(f"evidence: {line}" for line in evidence)]
+
+        lines = [f"alarm at step {step}: {name}: {finding}"]
+        if messages.is_brief():
+            self._print(f"{lines[0]}. The report has the evidence{' and a fix' if fix else ''}.")
+            return
+        lines += [f"evidence: {line}" for line in evidence]
         lines += [f"fix: {self._caller.format_change(finding.fix)}"] if fix else []
         self._print("\n  ".join([*lines, f"help: {GUIDE}#{cause}"]))
 

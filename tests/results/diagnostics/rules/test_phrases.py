@@ -17,6 +17,7 @@ from fairlead.results.diagnostics.rules.phrases import build_phrase_rule
 from fairlead.rollout.filters import open_discard_rules
 from fairlead.rollout.rewards.rules import RULES
 from fairlead.rollout.rewards.settings import sources
+from fairlead.utils.messages import keep_brief
 
 EXPLOITS = [
     (" ``` ``` ```", "code_fences", "repeated, empty or unclosed code fences are"),
@@ -139,6 +140,17 @@ def test_the_rule_ignores_a_later_round_left_by_a_killed_process(tmp_path):
     for number, texts in enumerate([write_round(2), *make_rounds_with_suffix(" #")]):
         store_round(directory, number, texts)
     assert [row["step"] for row in run_steps(directory, [{"rollout/round": number} for number in range(3)])] == [3]
+
+
+def test_a_brief_console_leaves_the_evidence_to_the_report(tmp_path):
+    directory, shown = create_run(tmp_path, "raft", RAFT), []
+    for number, texts in enumerate(make_rounds_with_suffix(" #")):
+        store_round(directory, number, texts)
+    with keep_brief():
+        run_steps(directory, [{"rollout/round": 0}, {"rollout/round": 1}], shown.append)
+    (row,) = directory.read_jsonl("alarms.jsonl")
+    assert shown == [f"alarm at step 2: phrase: {row['message']}. The report has the evidence and a fix."]
+    assert row["evidence"] and row["fix"]
 
 
 def test_the_console_shows_the_evidence_a_pasteable_fix_and_the_help_link(tmp_path):
