@@ -10,11 +10,14 @@ import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from importlib import resources
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
+from torch.nn.utils.rnn import pad_sequence
 
 from fairlead.config import QuantizeSection
 from fairlead.models.architecture import count_usable_positions, is_encoder
@@ -29,6 +32,7 @@ difference is 7 to 60 times the mean.
 """
 MAX_TEXT_LENGTH = 128
 """The maximum length of a text, in tokens."""
+TEXTS_PER_PASS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,17 +154,19 @@ def compute_outputs(model: Any, tokenizer: Any, *, scores: bool, num_texts: int 
     """Return the log-probability of each token after the first, or each text's score, as [N] in fp32 on the CPU."""
     device = next(model.parameters()).device
     length = min(MAX_TEXT_LENGTH, count_usable_positions(model) or MAX_TEXT_LENGTH)
-    outputs = list[Tensor]()
+    encoded = tokenizer(read_test_texts()[:num_texts], add_special_tokens=False, truncation=True, max_length=length)
+    rows = [torch.tensor(ids, device=device) for ids in sorted(encoded["input_ids"], key=len)]
     options = {} if is_encoder(model.config) else {"use_cache": False}
-    for text in read_test_texts()[:num_texts]:
-        truncated = tokenizer(text, add_special_tokens=False, truncation=True, max_length=length)["input_ids"]
-        ids = torch.tensor([truncated], device=device)
-        logits = model(input_ids=ids, **options).logits.float()
-        if scores:
-            outputs.append(logits.flatten())
-        else:
-            outputs.append(logits[0, :-1].log_softmax(-1).gather(1, ids[0, 1:, None]).flatten())
-    return torch.cat(outputs).cpu()
+    if scores:
+        return torch.cat([model(input_ids=ids[None], **options).logits.float().flatten() for ids in rows]).cpu()
+
+    # One short text leaves a matmul mostly idle. A causal model does not see padding on the right, so it needs no mask.
+    logprobs = list[Tensor]()
+    for batch in batched(rows, TEXTS_PER_PASS, strict=False):
+        logits = model(input_ids=pad_sequence(list(batch), batch_first=True), **options).logits
+        for ids, own in zip(batch, logits, strict=True):
+            logprobs.append(-F.cross_entropy(own[: len(ids) - 1].float(), ids[1:], reduction="none"))
+    return torch.cat(logprobs).cpu()
 
 
 def measure_difference(first: Tensor, second: Tensor) -> Difference:
