@@ -26,6 +26,7 @@ TITLES = {
 }
 SAMPLING_TITLES = {"sampling": "135M", "sampling-4bit": "135M in 4 bits", "sampling-1.7b": "1.7B"}
 TRL_SIDES = ("trl", "trl-checkpointing")
+PEERS = ("trl", "unsloth")
 PHASES = ("loading", "sampling", "measuring", "training", "steering", "evaluation", "checking")
 COMMANDS = {
     "sft": "SFT on 184 short rows",
@@ -43,19 +44,19 @@ MONITORING_PHASES = ("checking", "evaluation", "steering")
 
 
 def format_command_row(case: Case) -> list[str]:
-    """Compare the time with TRL's faster set-up, and the memory with its smaller one."""
+    """Compare the time and the memory with those of each peer that has run the job."""
     sides = case["sides"]
     ours = sides["fairlead"]
-    peers = [sides[name] for name in TRL_SIDES if name in sides]
+    peers = [sides[name] for name in PEERS if name in sides]
     monitoring = sum(ours["shares"].get(f"performance/share_{phase}", 0) for phase in MONITORING_PHASES)
     return [
         COMMANDS[case["case"]],
         case["model"].removesuffix("-Instruct"),
         str(case["steps"]) if case["has_default_length"] else f"{case['steps']} (shortened)",
         " / ".join(f"{side['seconds'] / 60:.1f}" for side in (ours, *peers)),
-        f"{min(peer['seconds'] for peer in peers) / ours['seconds']:.1f}x",
+        " / ".join(f"{peer['seconds'] / ours['seconds']:.1f}x" for peer in peers),
         " / ".join(f"{side['peak'] / 1e9:.1f}" for side in (ours, *peers)),
-        f"{ours['peak'] / min(peer['peak'] for peer in peers):.2f}",
+        " / ".join(f"{ours['peak'] / peer['peak']:.2f}" for peer in peers),
         f"{100 * monitoring:.0f} %",
     ]
 
@@ -76,16 +77,7 @@ def format_headline(commands: Case) -> str:
         title, model, _, _, speedup, _, memory, _ = format_command_row(case)
         length = "" if case["has_default_length"] else f", {case['steps']} steps"
         rows.append([title + length, model, speedup, memory])
-    return format_table(("whole command", "model", "speedup", "share of TRL's memory"), rows)
-
-
-def format_unsloth(commands: Case) -> str:
-    (sides,) = (case["sides"] for case in commands["cases"] if "unsloth" in case["sides"])
-    titles = {"fairlead": "Fairlead, with its verdict", "trl": "TRL", "unsloth": "Unsloth"}
-    rows = [
-        (title, f"{sides[name]['seconds']:.0f}", f"{sides[name]['peak'] / 1e9:.1f}") for name, title in titles.items()
-    ]
-    return format_table((COMMANDS["sft"], "seconds", "peak GB"), rows)
+    return format_table(("whole command", "model", "speedup over TRL / Unsloth", "share of their memory"), rows)
 
 
 def compute_steady_rate(rounds: Sequence[Case]) -> float:
@@ -190,7 +182,7 @@ def format_phases(commands: Case) -> str:
 
 if __name__ == "__main__":
     tables = {
-        "commands": (format_headline, format_commands, format_unsloth, format_phases),
+        "commands": (format_headline, format_commands, format_phases),
         "speed": (format_comparison, format_sides, format_sampling),
         "interfaces": (format_interfaces,),
         "time-to-result": (format_runs,),

@@ -10,16 +10,24 @@ def test_the_steady_rate_leaves_out_the_start_and_the_end_of_the_process():
     assert table.compute_steady_rate(rounds) == 5
 
 
-def test_a_command_is_compared_with_the_faster_and_with_the_smaller_set_up_of_trl():
+def test_a_command_is_compared_with_each_peer():
     shares = {"performance/share_checking": 0.2, "performance/share_steering": 0.05, "performance/share_training": 0.75}
     sides = {
         "fairlead": {"seconds": 120, "peak": 2e9, "shares": shares},
         "trl": {"seconds": 240, "peak": 8e9},
-        "trl-checkpointing": {"seconds": 360, "peak": 4e9},
+        "unsloth": {"seconds": 360, "peak": 4e9},
     }
     case = {"case": "grpo", "model": "Some-Instruct", "steps": 6, "has_default_length": False, "sides": sides}
     row = table.format_command_row(case)
-    assert row[1:] == ["Some", "6 (shortened)", "2.0 / 4.0 / 6.0", "2.0x", "2.0 / 8.0 / 4.0", "0.50", "25 %"]
+    assert row[1:] == [
+        "Some",
+        "6 (shortened)",
+        "2.0 / 4.0 / 6.0",
+        "2.0x / 3.0x",
+        "2.0 / 8.0 / 4.0",
+        "0.25 / 0.50",
+        "25 %",
+    ]
 
 
 def test_steps_are_compared_in_the_same_way():
@@ -33,7 +41,7 @@ def test_the_pages_have_the_tables_and_the_results_have_their_commits():
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
     method = (RESULTS.parent / "methods" / "speed.md").read_text("utf-8")
     assert table.format_headline(commands) in (RESULTS.parents[1] / "README.md").read_text("utf-8")
-    assert table.format_commands(commands) in manual and table.format_unsloth(commands) in manual
+    assert table.format_commands(commands) in manual and table.format_interfaces(read("interfaces")) in method
     assert table.format_comparison(speed) in manual and table.format_sides(speed) in method
     assert table.format_sampling(speed) in method and table.format_phases(commands) in method
     assert table.format_runs(times) in method
