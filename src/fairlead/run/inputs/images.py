@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 _COORDINATES = re.compile(r"bbox|(?:box|point)_2d|<\|?box|<points? |[\[(]\d+(?:\)?, ?\(?\d+){3}[\])]")
+PIXEL_MODEL_TYPES = ("qwen2_5_vl",)
+"""These models locate things in pixels of the image as they see it. The others use shares of its width and height."""
 
 
 def list_images(records: Iterable[Record]) -> list[str]:
@@ -85,17 +87,29 @@ def _require_accepted(processor: ImageProcessor, digests: Sequence[str]) -> None
         raise DataError(list_problems(list(problems)), next(iter(problems.values())).hint)
 
 
-def warn_of_coordinates(records: Iterable[Record], size: int) -> list[str]:
-    """Return a warning if a row has a box or a point on an image that the model sees at a smaller size."""
-    for record in records:
-        for digest in list_images([record]) if _COORDINATES.search(repr(record)) else ():
-            if math.prod(read_size(digest)) > size**2:
-                return [
-                    f"warning: {describe_origin(digest)} is scaled down to data.image_size={size}, but the coordinates "
-                    "in its row are not. If they count pixels, as for Qwen2.5-VL, raise data.image_size, or resize the "
-                    "images together with their boxes. Relative coordinates stay correct"
-                ]
-    return []
+def check_coordinates(records: Iterable[Record], size: int, *, must_fit: bool) -> list[str]:
+    """Return a warning if a row has a box or a point on an image that the model sees at a smaller size.
+
+    With ``must_fit``, this raises DataError instead, because the model would learn boxes in the wrong places.
+    """
+    located = (record for record in records if _COORDINATES.search(repr(record)))
+    areas = {digest: math.prod(read_size(digest)) for digest in list_images(located)}
+    largest = max(areas, key=areas.__getitem__, default=None)
+    if largest is None or areas[largest] <= size**2:
+        return []
+
+    problem = (
+        f"{describe_origin(largest)} is scaled down to data.image_size={size}, but the coordinates in its row are not"
+    )
+    remedy = (
+        f"set data.image_size={math.ceil(math.sqrt(areas[largest]))}, or resize the images together with their boxes"
+    )
+    if must_fit:
+        raise DataError(
+            f"{problem}, and this model counts them in pixels",
+            hint=f"{remedy}; if they are not pixels, set data.image_size={size}",
+        )
+    return [f"warning: {problem}. If they count pixels, {remedy}"]
 
 
 def make_room(recipe: Recipe, tokenizer: PreTrainedTokenizerBase, config: Any, records: Iterable[Record]) -> Recipe:

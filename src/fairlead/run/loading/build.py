@@ -229,9 +229,12 @@ def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
     if digests:
         images.refuse_unsupported(recipe, has_tools=has_tools)
         setup.say(images.fix_resolution(recipe, tokenizer, manifest, digests, first_image))
-        counts["train"].warnings += images.warn_of_coordinates(records, choose_image_size(tokenizer))
+        config = _read_config(recipe, inputs)
+        is_default_size = recipe.data.image_size is None and not manifest
+        must_fit = is_default_size and config.model_type in images.PIXEL_MODEL_TYPES
+        counts["train"].warnings += images.check_coordinates(records, choose_image_size(tokenizer), must_fit=must_fit)
         if chooses_length:
-            recipe = images.make_room(recipe, tokenizer, _read_config(recipe, inputs), chain(records, heldout))
+            recipe = images.make_room(recipe, tokenizer, config, chain(records, heldout))
 
     # A TRL script saves its tokenizer as it is.
     may_adopt = recipe.data.system_prompt is None and not inputs.is_trl_script
