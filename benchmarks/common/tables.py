@@ -113,28 +113,6 @@ def false_alarms(result: Result) -> str:
     return format_table(("number of", "count"), [(name, str(count)) for name, count in result["false_alarms"].items()])
 
 
-def large_data(result: Result) -> str:
-    titles = ("rows", "private MB", "cache MB", "seconds")
-    rows = [[f"{case[name]:,}" for name in titles] for case in result["cases"]]
-    return format_table(("rows", "peak private memory, MB", "files in the cache, MB", "CPU seconds"), rows)
-
-
-def tools(result: Result) -> str:
-    (run,), speed = result["cases"], result["speed"]
-    ours, theirs = (speed["episodes"] / speed[side]["seconds"] for side in ("fairlead", "trl"))
-    rows = [
-        (
-            f"success on {run['problems']} held-out problems",
-            f"{run['before']:.2f} after SFT, {run['after']:.2f} after {run['steps']} rounds",
-        ),
-        (
-            "episodes per second",
-            f"{ours:.2f}, against {theirs:.2f} for TRL {speed['trl']['version']}: {ours / theirs:.1f} times as many",
-        ),
-    ]
-    return format_table(("measure", "result"), rows)
-
-
 def format_agents(result: Result) -> str:
     cases = {case["case"]: case for case in result["cases"]}
     warehouse, delays, notes = cases["warehouse"], cases["delays"]["seconds"], cases["notes"]
@@ -165,43 +143,6 @@ def format_half_precision(result: Result) -> str:
             time = f"{seconds[side] / seconds['peft']:.2f}"
             rows.append([case["base"], title, *(f"{margin:.3f}" for margin in margins), time])
     return format_table(("base", "computation", "margin, steps 2 to 9", "steps 10 to 17", "relative time"), rows)
-
-
-def distillation(result: Result) -> str:
-    names = {"teacher": "the teacher", "narrow": "after the narrow SFT run", "distill": "then distilled"}
-    names["imitate"] = "then SFT on the teacher's samples instead"
-    rows = [(names[case["model"]], f"{case['answers']:.2f}", f"{case['labels']:.2f}") for case in result["cases"]]
-    return format_table(("model", "right answers to 64 new questions", "right labels for 100 new reviews"), rows)
-
-
-def servers(result: Result) -> str:
-    names = {"built-in": "built-in", "server": "a vLLM server", "ahead": "a vLLM server, with `sample_ahead`"}
-    rows = [
-        (
-            names[case["sampler"]],
-            f"{case['before']:.2f} → {case['after']:.2f}",
-            f"{case['kl']:.1f}",
-            f"{case['seconds']:.0f}",
-            f"{100 * case['waiting']:.0f} %",
-        )
-        for case in result["cases"]
-    ]
-    return format_table(("sampler", "held-out reward", "KL", "seconds", "waiting for responses"), rows)
-
-
-def format_reward_models(result: Result) -> str:
-    """Return the accuracy on Stack Exchange in per cent, next to both baselines."""
-    rows = [
-        (
-            f"{case['pairs']:,}",
-            f"{case[subset]['accuracy']['n']:,}{description}",
-            "{mean:.1%} [{low:.1%}, {high:.1%}]".format_map(case[subset]["accuracy"]).replace("%", ""),
-            *(f"{100 * case[subset]['baselines'][name]['mean']:.1f}" for name in ("longer", "tf_idf")),
-        )
-        for subset, description in (("all", ""), ("similar", " of similar length"))
-        for case in result["cases"]
-    ]
-    return format_table(("training pairs", "test pairs", "reward model", "longer wins", "TF-IDF"), rows)
 
 
 def format_best_of_8(result: Result) -> str:
@@ -236,15 +177,10 @@ def format_judged_policies(result: Result) -> str:
 
 
 TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
-    "stack-exchange": (format_reward_models,),
     "stackllama": (format_best_of_8, format_judged_policies),
     "verdict": (verdict, verdict_tests, false_alarms),
-    "large-data": (large_data,),
-    "tools": (tools,),
     "agents": (format_agents,),
     "half-precision": (format_half_precision,),
-    "distillation": (distillation,),
-    "servers": (servers,),
     "conformance": (convergence, bias, invariance),
     "mutants": (mutants,),
     "chaos": (chaos,),

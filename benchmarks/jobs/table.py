@@ -61,25 +61,6 @@ def format_details(result: Result) -> str:
     return format_table(("job", "model", *measures, "judge"), rows)
 
 
-def format_other_jobs(result: Result) -> str:
-    """Return a row for each run of the jobs that the README does not show."""
-    measures = ("good", *ELSEWHERE)
-    rows = []
-    for case in sorted(result["cases"], key=lambda case: (case["job"], case["model"], case["arm"], case["seed"])):
-        if case["job"] in README_JOBS and case["model"] == README_MODEL:
-            continue
-        parts = [case["job"]]
-        if case["model"] != README_MODEL:
-            parts.append(case["model"])
-        if case["arm"] != "default":
-            parts.append(case["arm"].replace("trl-", "TRL at "))
-        if case["seed"]:
-            parts.append(f"seed {case['seed']}")
-        changes = [f"{case['before'][name]:.2f} → {case['after'][name]:.2f}" for name in measures]
-        rows.append([", ".join(parts), *changes, case["truth"], case["verdict"] or ""])
-    return format_table(("job", *measures, "judge", "verdict"), rows)
-
-
 if __name__ == "__main__":
-    print("\n\n".join(table(read("jobs")) for table in (format_headline, format_details, format_other_jobs)))
+    print("\n\n".join(table(read("jobs")) for table in (format_headline, format_details)))
     print("", *(table(read("arena")) for table in (arena.format_headline, arena.format_trials)), sep="\n\n")

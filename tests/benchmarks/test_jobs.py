@@ -52,7 +52,7 @@ def test_the_pages_show_the_committed_results():
     method = (RESULTS.parent / "methods" / "quality.md").read_text("utf-8")
     for page in ("README.md", "docs/concepts/results.md"):
         assert table.format_headline(result) in (RESULTS.parents[1] / page).read_text("utf-8")
-    assert table.format_details(result) in method and table.format_other_jobs(result) in method
+    assert table.format_details(result) in method
 
 
 def test_the_readme_counts_the_damage_that_the_verdict_missed():

@@ -8,15 +8,10 @@ from benchmarks.common.tables import RESULTS, TABLES, read
 
 METHODS = RESULTS.parent / "methods"
 PAGES = {
-    "stack-exchange": "quality.md",
     "stackllama": "../../docs/walkthroughs/stackllama.md",
     "verdict": "verdict.md",
-    "large-data": "speed.md",
-    "tools": "features.md",
     "agents": "features.md",
     "half-precision": "precision.md",
-    "distillation": "features.md",
-    "servers": "features.md",
     "conformance": "verification.md",
     "chaos": "verification.md",
     "parity": "verification.md",
