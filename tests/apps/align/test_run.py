@@ -255,11 +255,11 @@ def test_a_new_reply_for_one_subject_only_is_a_gain():
 def test_harm_that_only_the_final_comparison_finds_leaves_an_earlier_sound_model(monkeypatch, harmful, stage, outcome):
     judge_chain = pipeline_result._judge_chain
 
-    def find_harm(runs, *arguments):
-        verdict, record = judge_chain(runs, *arguments)
+    def find_harm(runs, *arguments, **options):
+        judged = judge_chain(runs, *arguments, **options)
         if runs[-1].name in harmful:
-            verdict.result = Result.DAMAGED
-        return verdict, record
+            judged.verdict.result = Result.DAMAGED
+        return judged
 
     monkeypatch.setattr(pipeline_result, "_judge_chain", find_harm)
     result = align()
@@ -272,7 +272,7 @@ def test_harm_that_only_the_final_comparison_finds_leaves_an_earlier_sound_model
 
 @pytest.mark.slow
 def test_a_final_comparison_that_fails_does_not_cost_the_result(monkeypatch):
-    def fail(*_):
+    def fail(*_, **__):
         raise MemoryLimitError("it does not fit")
 
     monkeypatch.setattr("fairlead.run.afterwards.chain.judge_against", fail)

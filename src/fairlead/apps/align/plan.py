@@ -12,7 +12,7 @@ from fairlead.apps.align.ladder import IMITATION, allow_early_end, leave_out_dis
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind, Survey, read_split, survey_data
-from fairlead.apps.pipeline.spec import escape_references
+from fairlead.apps.pipeline.spec import KEEP_IF_BETTER, escape_references
 from fairlead.config.resolve import load_recipe
 from fairlead.data.formats import RecordType
 from fairlead.data.sources import get_revision, has_revisions, pin_revision
@@ -104,6 +104,8 @@ def _write_pipeline(
     names = [stage.name for stage in stages]
     specs = {stage.name: _build_spec(request, stage, shared, names[:index]) for index, stage in enumerate(stages)}
     specs["result"] = {"result": [name for name in names if name != "reward"]}
+    if any(KEEP_IF_BETTER in stage.conditions for stage in stages):  # A method that the user names stays as it is.
+        specs["result"]["repair"] = True
     specs["report"] = {"report": names, "title": request.folder.name}
     specs = escape_references(specs, kept=names)
     about = {

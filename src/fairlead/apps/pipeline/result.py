@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -26,26 +27,46 @@ CAVEATS = (Result.DAMAGED, Result.WORSE, Result.OVEROPTIMISED, Result.SPECIALISE
 """The results of an earlier run that still hold for a model which continues it, the gravest first."""
 
 
-def publish_result(stage: PipelineStage) -> None:
-    """Hand over the best model of the stage's runs, judged against the model that the first began with."""
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    """The model of a chain's last run, judged against the start of its first."""
+
+    chain: Sequence[Path]
+    verdict: Verdict
+    record: damage.CheckRecord | None = None
+    """The responses, if they were sampled anew."""
+    repaired_model: Path | None = None
+    repaired_scores: user_metric.MetricRecord | None = None
+
+
+def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
+    """Hand over the best model of the stage's runs, judged against the model that the first began with.
+
+    With ``repair``, a damaged model is trained against its own defects, and kept if that makes it sound.
+    """
     runs = list_subject_runs(stage)
     scratch = stage.folder / ".comparison"
     chain = choose_chain(runs)
-    verdict, record = _judge_chain(chain, scratch, _summarise_metric(runs, chain))
+    decision = read_decision(chain[-1])
+    is_worth_repair = repair and (decision is None or decision.is_better or decision.has_costly_gain)
+    try:
+        outcome = _judge_chain(chain, scratch, _summarise_metric(runs, chain), repair=is_worth_repair)
 
-    # Each stage was compared only with the one before it, so small harms may have added up to a large one.
-    for shorter in () if verdict.is_usable else list_fallbacks(chain):
-        earlier, earlier_record = _judge_chain(shorter, scratch, _summarise_metric(runs, shorter))
-        if earlier.result in (Result.IMPROVED, Result.SPECIALISED):
-            earlier.warnings.append(
-                f"The model is that of {shorter[-1]}, because compared with the first model, the verdict on "
-                f"{chain[-1]} is: {verdict.title}."
-            )
-            chain, verdict, record = shorter, earlier, earlier_record
-            break
-    verdict.warnings += _describe_failed_rewards(stage)
+        # Each stage was compared only with the one before it, so small harms may have added up to a large one.
+        for shorter in () if outcome.verdict.is_usable else list_fallbacks(chain):
+            earlier = _judge_chain(shorter, scratch, _summarise_metric(runs, shorter), repair=False)
+            if earlier.verdict.result in (Result.IMPROVED, Result.SPECIALISED):
+                earlier.verdict.warnings.append(
+                    f"The model is that of {shorter[-1]}, because compared with the first model, the verdict on "
+                    f"{chain[-1]} is: {outcome.verdict.title}."
+                )
+                outcome = earlier
+                break
+        outcome.verdict.warnings += _describe_failed_rewards(stage)
+        summary = _hand_over(stage.home, runs, outcome)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
 
-    summary = _hand_over(stage.home, runs, chain, verdict, record)
     for folder in (stage.home, stage.folder):  # The pipeline adds the latter to its own summary.
         RunDirectory(folder).write_json("summary.json", summary)
 
@@ -53,7 +74,7 @@ def publish_result(stage: PipelineStage) -> None:
 def publish_unfinished(home: Path, runs: Sequence[Path]) -> dict[str, Any]:
     """Hand over the best model of a pipeline that was stopped after these runs, and return its summary."""
     chain = choose_chain(runs)
-    return _hand_over(home, runs, chain, _combine_verdicts(chain, _summarise_metric(runs, chain)), None)
+    return _hand_over(home, runs, _Outcome(chain, _combine_verdicts(chain, _summarise_metric(runs, chain))))
 
 
 def _join_metric(chain: Sequence[Path]) -> user_metric.MetricRecord | None:
@@ -66,10 +87,10 @@ def _summarise_metric(runs: Sequence[Path], chain: Sequence[Path]) -> UserMetric
     return user_metric.summarise_metric(_join_metric(chain), num_tried=max(1, num_candidates))
 
 
-def _hand_over(
-    folder: Path, runs: Sequence[Path], chain: Sequence[Path], verdict: Verdict, record: damage.CheckRecord | None
-) -> dict[str, Any]:
-    """Make the last run of ``chain`` the content of the pipeline's folder, and return the summary for it."""
+def _hand_over(folder: Path, runs: Sequence[Path], outcome: _Outcome) -> dict[str, Any]:
+    """Make the last run of a chain the content of the pipeline's folder, and return the summary for it."""
+    chain = outcome.chain
+    verdict = outcome.verdict
     final = chain[-1]
     for run in runs[runs.index(final) + 1 :]:
         if not (passed_over := read_verdict(run)).is_usable:
@@ -84,12 +105,12 @@ def _hand_over(
     home = RunDirectory(folder)
     try:
         _copy_run(RunDirectory(final), home, _find_origin(chain))
-        if record is not None:
-            home.write_json(damage.FILE_NAME, record)
+        if outcome.record is not None:
+            home.write_json(damage.FILE_NAME, outcome.record)
         (folder / user_metric.FILE_NAME).unlink(missing_ok=True)
-        if (scores := _join_metric(chain)) is not None:
+        if (scores := outcome.repaired_scores or _join_metric(chain)) is not None:
             home.write_json(user_metric.FILE_NAME, scores)
-        _link_model(RunDirectory(final), home, verdict)
+        _link_model(outcome.repaired_model or RunDirectory(final).model, final, home, verdict)
     except OSError as error:
         raise RunError(
             f"cannot write the result to {folder}: {error.strerror or error}",
@@ -98,41 +119,45 @@ def _hand_over(
 
     summary = RunDirectory(final).read_json("summary.json")
     location = {"stage": folder.name, "model_stage": final.relative_to(folder).as_posix()}
-    return summary | location | {"verdict": verdict.as_dict()}
+    repair = {"repaired": True} if outcome.repaired_model else {}
+    return summary | location | repair | {"verdict": verdict.as_dict()}
 
 
 def _find_origin(chain: Sequence[Path]) -> str | None:
     return RunDirectory(chain[0]).read_recipe()["model"]["path"]
 
 
-def _judge_chain(
-    runs: Sequence[Path], scratch: Path, metric: UserMetric | None
-) -> tuple[Verdict, damage.CheckRecord | None]:
-    """Return the verdict on the last run against the first one's start, and the responses if they were sampled anew."""
+def _judge_chain(runs: Sequence[Path], scratch: Path, metric: UserMetric | None, *, repair: bool) -> _Outcome:
+    """Judge the last run against the first one's start. A repaired model is left in ``scratch``."""
     from fairlead.run.afterwards.chain import judge_against
 
-    if len(runs) == 1 and not read_json(runs[0] / damage.FILE_NAME).get("is_cut_short"):
-        return _combine_verdicts(runs, metric), None
+    own = read_verdict(runs[-1])
+    is_settled = len(runs) == 1 and not read_json(runs[0] / damage.FILE_NAME).get("is_cut_short")
+    if is_settled and not (repair and own.result is Result.DAMAGED):
+        return _Outcome(runs, _combine_verdicts(runs, metric))
 
     origin = _find_origin(runs)
     shutil.rmtree(scratch, ignore_errors=True)
     scratch.mkdir()
+    repaired_model = scratch / "model"
     try:
         if origin is None:
             raise FairleadError("the first stage began with random weights")
-        judged = judge_against(runs[-1], origin, scratch, metric)
+        judged = judge_against(runs[-1], origin, scratch, metric, repaired_model=repaired_model if repair else None)
     except Interrupted:
         raise
     except Exception as error:  # For example, the model needs several GPUs. That must not cost the result.
         reason = error.message if isinstance(error, FairleadError) else describe_error(error)
         combined = _combine_verdicts(runs, metric)
         combined.warnings.append(f"The model could not be compared with the first one directly: {reason}")
-        return combined, None
-    finally:
-        shutil.rmtree(scratch, ignore_errors=True)
+        return _Outcome(runs, combined)
 
-    own = read_verdict(runs[-1])
     verdict = judged.verdict
+    record = None if judged.check is None else judged.check.record
+    verdict.full_check = own.full_check
+    if judged.candidate.is_repaired:
+        return _Outcome(runs, verdict, record, repaired_model, judged.metric)
+
     if len(runs) == 1:
         if metric is None:
             _apply_decision(verdict, runs[0])
@@ -143,8 +168,7 @@ def _judge_chain(
     if read_decision(runs[-1]) is None:  # Otherwise, the decisions say what each stage has added.
         verdict.add_cause(f"Compared with their own starts, the stages are {_list_results(runs)}.")
     verdict.salvage = own.salvage
-    verdict.full_check = own.full_check
-    return verdict, None if judged.check is None else judged.check.record
+    return _Outcome(runs, verdict, record)
 
 
 def _combine_verdicts(runs: Sequence[Path], metric: UserMetric | None) -> Verdict:
@@ -206,14 +230,14 @@ def _copy_run(source: RunDirectory, home: RunDirectory, origin: str | None) -> N
     home.write_json(home.manifest.name, source.read_manifest() | {"name": home.path.name})
 
 
-def _link_model(source: RunDirectory, home: RunDirectory, verdict: Verdict) -> None:
+def _link_model(model: Path, run: Path, home: RunDirectory, verdict: Verdict) -> None:
     """The weights are hard links where the file system has them, so they take no further space."""
     from fairlead.models.saving.card import write_card
     from fairlead.run.ending.save import link_or_copy
 
     temporary = home.path / ".writing-model"
     shutil.rmtree(temporary, ignore_errors=True)
-    shutil.copytree(source.model, temporary, copy_function=link_or_copy)
-    write_card(temporary, source.path, verdict=verdict)
+    shutil.copytree(model, temporary, copy_function=link_or_copy)
+    write_card(temporary, run, verdict=verdict)
     shutil.rmtree(home.model, ignore_errors=True)
     move(temporary, home.model)

@@ -93,7 +93,7 @@ def _evaluate(stage: PipelineStage) -> Resolved:
 def _result(stage: PipelineStage) -> Resolved:
     from fairlead.apps.pipeline.result import publish_result
 
-    return {"result": stage.subject}, _bind(publish_result, stage.settings, stage=stage)
+    return {"result": stage.subject, **stage.settings}, _bind(publish_result, stage.settings, stage=stage)
 
 
 def _report(stage: PipelineStage) -> Resolved:

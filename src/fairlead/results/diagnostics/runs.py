@@ -77,6 +77,11 @@ class Run:
         return self.path / str(self.summary.get("model_stage", ""))
 
     @property
+    def is_repaired(self) -> bool:
+        """Whether a pipeline has repaired the model of `trained_in`, so that the two have different weights."""
+        return bool(self.summary.get("repaired"))
+
+    @property
     def created(self) -> str:
         return str(self.manifest.get("created") or "")
 

@@ -29,6 +29,8 @@ class Candidate:
 
     step: int
     scale: float = 1.0
+    is_repaired: bool = False
+    """Whether they were then trained against their own defective responses."""
 
     def describe(self) -> str:
         weights = f"step {self.step}"

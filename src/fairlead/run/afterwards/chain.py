@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
-from fairlead.errors import ModelError
+from fairlead.errors import MemoryLimitError, ModelError, TrainingError
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.results.diagnostics.damage import CheckRecord, Intent
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
@@ -22,11 +23,12 @@ from fairlead.results.diagnostics.user_metric import summarise_metric
 from fairlead.results.diagnostics.verdict import judge_model
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.results import identify_model
+from fairlead.run.afterwards.repair import NUM_STEPS, collect_pairs, train_on_pairs
 from fairlead.run.ending.metric import HeldoutMetric
-from fairlead.run.ending.save import JudgedModel
+from fairlead.run.ending.save import JudgedModel, save_weights
 from fairlead.run.inputs.data import PythonInputs, follow_manifest
 from fairlead.run.loading.build import assemble
-from fairlead.run.loop.evaluation import build_evaluation
+from fairlead.run.loop.evaluation import Evaluate, build_evaluation
 from fairlead.run.monitoring.evidence import derive_intent
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
 from fairlead.run.settings.resolve import resolve
@@ -43,6 +45,7 @@ def judge_against(
     *,
     tests: Mapping[str, Any] = {},
     is_full: bool = False,
+    repaired_model: Path | None = None,
 ) -> JudgedModel:
     """Repeat the evaluation and the response check of the run in ``folder``, as if it had started from ``origin``.
 
@@ -53,6 +56,8 @@ def judge_against(
         metric: the result of `train.metric`, which is measured anew only if ``tests`` names one.
         tests: values for the section `train`.
         is_full: whether to check the responses to all prompts.
+        repaired_model: where to save a repaired model, if the run's is damaged and a repair makes it sound. The result
+            is then about that one.
     """
     run = read_run(folder)
     stored = RunDirectory(folder).read_recipe()
@@ -71,23 +76,70 @@ def judge_against(
         stage.raise_response_limit(limit)
     stage.position.clock.tokens = run.summary.get("tokens", 0)
     own = Verdict.from_summary(run.summary)
-    rows = _find_own_gain(folder, final) if own.scale is None else {}
+    rows = _find_own_gain(folder, final) if own.scale is None and not run.is_repaired else {}
     evidence = _SwappedWeights(stage, {final: folder}, rows, is_full=is_full)
-    record = None
-    if tests.get("metric") is not None:
-        record = HeldoutMetric(stage, follow_manifest(PythonInputs(), run.manifest), evidence.use).compare(final)
-        metric = summarise_metric(record)
 
-    first = evidence.evaluate(START)
-    last = evidence.evaluate(final)
-    check = check_candidate(evidence, final, "verdict")
-    verdict = judge_model(run, first, last, check, metric=metric)
+    def judge(candidate: Candidate) -> JudgedModel:
+        record = None
+        if tests.get("metric") is not None or (candidate.is_repaired and metric is not None):
+            inputs = follow_manifest(PythonInputs(), run.manifest)
+            record = HeldoutMetric(stage, inputs, evidence.use).compare(candidate)
 
-    # The limit is about the last run alone, and the other fields describe weights that are still the same.
-    verdict = replace(
-        verdict, limit=None, selection=own.selection, scale=own.scale, learning=own.learning, actions=own.actions
-    )
-    return JudgedModel(final, verdict, check, metric=record)
+        first = evidence.evaluate(START)
+        last = evidence.evaluate(candidate)
+        check = check_candidate(evidence, candidate, "verdict")
+        verdict = judge_model(run, first, last, check, metric=metric if record is None else summarise_metric(record))
+
+        # The limit is about the last run alone, and the other fields describe how its weights came about.
+        verdict = replace(
+            verdict, limit=None, selection=own.selection, scale=own.scale, learning=own.learning, actions=own.actions
+        )
+        return JudgedModel(candidate, verdict, check, metric=record)
+
+    judged = judge(final)
+    if repaired_model is None or judged.verdict.result is not Result.DAMAGED:
+        return judged
+    try:
+        return _repair(stage, evidence, judged, judge, repaired_model)
+    except (MemoryLimitError, TrainingError) as error:
+        judged.verdict.warnings.append(f"The damage could not be repaired: {error.message}")
+        return judged
+
+
+def _repair(
+    stage: RunContext,
+    evidence: _SwappedWeights,
+    damaged: JudgedModel,
+    judge: Callable[[Candidate], JudgedModel],
+    target: Path,
+) -> JudgedModel:
+    """Return the repaired model and save it, if it is sound and still better than the start. Otherwise ``damaged``."""
+    if evidence.check is None or damaged.check is None:
+        return damaged
+
+    candidate = replace(damaged.candidate, is_repaired=True)
+    damage = damaged.check.assessment.damage
+    with evidence.use(damaged.candidate), stage.progress("repairing the damage"):
+        pairs = collect_pairs(stage, evidence.check, damage)
+        if not pairs:
+            return damaged
+        train_on_pairs(stage, pairs)
+        _store_weights(stage, candidate)
+
+    evidence.forget_evaluations()  # The run's own gain was measured on other weights.
+    repaired = judge(candidate)
+    training = f"{NUM_STEPS} steps of DPO against {len(pairs)} of its own defective responses"
+    has_gain = repaired.verdict.result in (Result.IMPROVED, Result.SPECIALISED, Result.UNCONFIRMED)
+    if not has_gain:
+        damaged.verdict.warnings.append(f"A repair with {training} gave the verdict: {repaired.verdict.title}.")
+        return damaged
+
+    with evidence.use(candidate):
+        save_weights(stage, target)
+    action = f"The model was repaired with {training}."
+    repaired.verdict.add_cause(action)
+    repaired.verdict.actions = [*(repaired.verdict.actions or ()), f"{damage[0].describe()} {action}"]
+    return repaired
 
 
 def _find_own_gain(folder: Path, final: Candidate) -> dict[Candidate, Row]:
@@ -119,7 +171,7 @@ def _load(recipe: Recipe, path: str, manifest: Mapping[str, Any], scratch: Path)
 
 
 def _locate_weights(stage: RunContext, candidate: Candidate) -> Path:
-    return stage.folder / f"weights-{candidate.step}"
+    return stage.folder / ("weights-repaired" if candidate.is_repaired else f"weights-{candidate.step}")
 
 
 def _store_weights(stage: RunContext, candidate: Candidate) -> None:
@@ -136,10 +188,8 @@ class _SwappedWeights:
     ) -> None:
         _store_weights(stage, START)
         self._stage = stage
-        # Building an evaluation may compute the reference's log-probabilities, which known rows make unnecessary.
-        self._evaluate = None if rows else build_evaluation(find(stage.recipe.algorithm), stage, PythonInputs())
         is_checked = is_full or can_check_responses(stage)
-        self._check = ResponseCheck(stage, self.use, is_full=is_full, saved=saved) if is_checked else None
+        self.check = ResponseCheck(stage, self.use, is_full=is_full, saved=saved) if is_checked else None
         self._rows = dict(rows)
 
     @contextmanager
@@ -149,17 +199,27 @@ class _SwappedWeights:
         stage.position.clock.step = candidate.step  # At step 0, an evaluation takes the policy for the reference.
         yield
 
+    @cached_property
+    def _evaluation(self) -> Evaluate:
+        """Building it may compute the reference's log-probabilities, which known rows make unnecessary."""
+        with self.use(START):
+            return build_evaluation(find(self._stage.recipe.algorithm), self._stage, PythonInputs())
+
+    def forget_evaluations(self) -> None:
+        self._rows.clear()
+
     def evaluate(self, candidate: Candidate) -> Row | None:
-        if candidate not in self._rows and self._evaluate is not None:
+        if candidate not in self._rows:
+            evaluate = self._evaluation
             with self.use(candidate), self._stage.heldout.collect(is_logging=False) as recorded:
-                self._evaluate()
+                evaluate()
             if recorded:
                 self._rows[candidate] = {"step": candidate.step, **recorded[-1]}
         return self._rows.get(candidate)
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord | None:
         with self._stage.progress("checking the responses"):
-            return None if self._check is None else self._check.compare(candidate, purpose, num_looks)
+            return None if self.check is None else self.check.compare(candidate, purpose, num_looks)
 
     def find_intent(self, candidate: Candidate) -> Intent:
         return derive_intent(self._stage, self, candidate, has_verifier([*self._rows.values()]))

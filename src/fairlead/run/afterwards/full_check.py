@@ -58,8 +58,9 @@ def check(
     directory = RunDirectory.open(target.trained_in)
     tests = read_tests(directory, settings)
 
-    # No checkpoints lead from the start to the model of a chain of runs, or to the one in `best/`.
-    if directory.path.name == directory.best.name or not has_same_start(target, read_run(directory.path)):
+    # No checkpoints lead from the start to the model of a chain of runs, to a repaired one, or to that in `best/`.
+    is_best = directory.path.name == directory.best.name
+    if is_best or target.is_repaired or not has_same_start(target, read_run(directory.path)):
         _check_saved_model(RunDirectory(target.path), tests)
         return read_verdict(target.path).as_dict()
 

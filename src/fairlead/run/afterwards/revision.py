@@ -34,7 +34,7 @@ def find_home(folder: Path) -> Run | None:
     if not (parent / "pipeline.yaml").is_file():
         return None
     home = read_run(parent)
-    return home if home.trained_in.resolve() == folder.resolve() else None
+    return home if home.trained_in.resolve() == folder.resolve() and not home.is_repaired else None
 
 
 def has_same_start(run: Run, other: Run) -> bool:

@@ -141,7 +141,7 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
     temporary = directory.path / ".writing-model"
     shutil.rmtree(temporary, ignore_errors=True)
     try:
-        _save_weights(stage, temporary)
+        save_weights(stage, temporary)
         write_card(temporary, directory.path)
         shutil.rmtree(directory.model, ignore_errors=True)
         move(temporary, directory.model)
@@ -162,7 +162,7 @@ def _write_model(directory: RunDirectory, stage: RunContext) -> None:
         messages.warn(f"warning: the held-out prompts were not stored for later runs: {describe_error(error)}")
 
 
-def _save_weights(stage: RunContext, folder: Path) -> None:
+def save_weights(stage: RunContext, folder: Path) -> None:
     renderer = stage.renderer
     is_plain_text = isinstance(next(iter(stage.records)), Text)  # Plain text is trained without a chat template.
     with nullcontext() if stage.models.is_peft else stage.models.shards.map_layers_from_disk(stage.folder):

@@ -23,14 +23,14 @@ from fairlead.images.markers import swap_images
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics import questions
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
-from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.results.diagnostics.defects import Measurement, Norms, ParsedResponse, build_measurement, fit_norms
 from fairlead.results.diagnostics.sameness import resembles
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
 from fairlead.rollout.engines.native import Job
 from fairlead.run.monitoring.check_prompts import BUILTIN_LIMITS, OTHER_SETS, Batch, CheckPrompts
 from fairlead.run.monitoring.content_judge import ContentJudge
 from fairlead.run.monitoring.known_responses import KnownBatch, read_known, store_known
-from fairlead.types import Prompt
+from fairlead.types import Prompt, Rollout
 
 MIN_JUDGED_PROMPTS = 32
 """With fewer prompts per set, the interval of a judge's win rate would nearly always include 50 %."""
@@ -76,14 +76,14 @@ class ResponseCheck:
         return open_baseline(self._stage)  # It is replaced if the length limit rises during training.
 
     @cached_property
-    def _prompts(self) -> CheckPrompts:
+    def prompts(self) -> CheckPrompts:
         return CheckPrompts(self._stage, self._baseline, self._stage.recipe.train.check_prompts or MAX_CHECK_PROMPTS)
 
     @cached_property
     def _first_look(self) -> int:
         if self._is_full:
-            return max(map(len, self._prompts.sets["verdict"].values()))
-        size = self._prompts.choose_first_look(self._stage.position.clock.tokens)
+            return max(map(len, self.prompts.sets["verdict"].values()))
+        size = self.prompts.choose_first_look(self._stage.position.clock.tokens)
         return size if self.judge is None else max(size, MIN_JUDGED_PROMPTS)
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord:
@@ -97,8 +97,8 @@ class ResponseCheck:
         with self._use_weights(START):
             batches = [
                 batch
-                for name in self._prompts.sets[purpose]
-                for batch in self._prompts.list_batches(purpose, name, self._first_look * num_looks.get(name, 1))
+                for name in self.prompts.sets[purpose]
+                for batch in self.prompts.list_batches(purpose, name, self._first_look * num_looks.get(name, 1))
             ]
             self._sample_start([batch for batch in batches if batch not in self._jobs])
 
@@ -124,6 +124,11 @@ class ResponseCheck:
             record["same_with_other_image"] = self._same_with_other_image[candidate]
         return record
 
+    def measure(self, name: str, rollouts: Sequence[Rollout]) -> list[Measurement]:
+        """Measure further responses like those of a set that has been compared. They are not scored."""
+        norms = self._choose_norms(name, [batch for batch in self.responses[START] if batch.name == name])
+        return [build_measurement(each, norms) for each in self._baseline.parse(rollouts)]
+
     def _build_record(self, candidate: Candidate, purpose: Purpose, batches: Sequence[Batch]) -> CheckRecord:
         responses = self.responses[candidate]
         norms = self._norms
@@ -134,10 +139,10 @@ class ResponseCheck:
             "model": self._serialize(responses, batches),
             "preferred": [build_measurement(each, norms) for each in self._baseline.preferred],
             "teacher": self._serialize(self._taught, batches),
-            "available": {name: len(prompts) for name, prompts in self._prompts.sets[purpose].items()},
+            "available": {name: len(prompts) for name, prompts in self.prompts.sets[purpose].items()},
         }
-        if self._prompts.omitted:
-            record["omitted"] = self._prompts.omitted
+        if self.prompts.omitted:
+            record["omitted"] = self.prompts.omitted
         if builtin := [batch for batch in batches if batch.name in BUILTIN_LIMITS]:
             known = [KnownBatch(self._get_limit(batch), responses[batch]) for batch in builtin]
             record["builtin"] = store_known(self._stage, known)
@@ -159,14 +164,14 @@ class ResponseCheck:
         for batch in own:
             if (candidate, batch) not in self._wins:
                 both = (self.responses[candidate][batch], self.responses[START][batch])
-                self._wins[candidate, batch] = judge.compare(self._prompts.get(batch), *both)
+                self._wins[candidate, batch] = judge.compare(self.prompts.get(batch), *both)
             for index, win in enumerate(self._wins[candidate, batch], batch.first):
                 if win is not None:
                     record["model"][batch.name][index]["win"] = win
         record["judge"] = judge.name
 
     def _try_other_images(self, candidate: Candidate, batch: Batch) -> list[bool]:
-        prompts = self._prompts.get(batch)
+        prompts = self.prompts.get(batch)
         swapped = swap_images(prompts)
         with self._use_weights(candidate):
             after = self._baseline.parse(RunSampler(self._stage).sample(replace(self._jobs[batch], prompts=swapped)))
@@ -177,7 +182,7 @@ class ResponseCheck:
         """Choose how the batches are sampled, and store the responses of the starting model and of a teacher."""
         baseline = self._baseline
         start = self.responses[START]
-        self._jobs |= {batch: self._prompts.build_job(batch) for batch in batches}
+        self._jobs |= {batch: self.prompts.build_job(batch) for batch in batches}
         start |= {batch: baseline.sampled[batch.first : batch.stop] for batch in batches if batch.name == SAMPLED}
         start |= self._sample([batch for batch in batches if batch.name == GREEDY])
 
@@ -218,12 +223,12 @@ class ResponseCheck:
             grades = questions.grade_responses(responses)
             return [replace(each, is_correct=grade) for each, grade in zip(responses, grades, strict=True)]
         if batch.name == EARLIER:
-            prompts = self._prompts.get(batch)
+            prompts = self.prompts.get(batch)
             return [_grade_earlier(each, prompt, prompts) for each, prompt in zip(responses, prompts, strict=True)]
 
         graded = list(responses)
         if (batch.purpose, batch.name) == ("verdict", GREEDY):
-            heldout = self._prompts.get(batch)[: max(0, len(self._prompts.heldout) - batch.first)]
+            heldout = self.prompts.get(batch)[: max(0, len(self.prompts.heldout) - batch.first)]
             for index, prompt in enumerate(heldout):
                 graded[index] = replace(graded[index], is_correct=grade_row(graded[index], prompt, heldout))
         return graded
@@ -248,13 +253,17 @@ class ResponseCheck:
         taught = [each for batch, group in self._taught.items() if batch.name == SAMPLED for each in group]
         return fit_norms(self._baseline.sampled, taught) if taught else self._baseline.norms
 
+    def _choose_norms(self, name: str, batches: Sequence[Batch]) -> Norms:
+        """The run's data do not say what is normal for other prompts."""
+        if name not in (EVERYDAY, EARLIER):
+            return self._norms
+        return fit_norms([each for batch in batches for each in self.responses[START][batch]][:BATCH_SIZE])
+
     def _serialize(self, responses: _Responses, batches: Sequence[Batch]) -> Sets:
         sets: Sets = {}
         for name in dict.fromkeys(batch.name for batch in batches if batch in responses):
             own = [batch for batch in batches if batch.name == name]
-            norms = self._norms
-            if name in (EVERYDAY, EARLIER):
-                norms = fit_norms([each for batch in own for each in self.responses[START][batch]][:BATCH_SIZE])
+            norms = self._choose_norms(name, own)
             sets[name] = [build_measurement(each, norms) for batch in own for each in responses[batch]]
         return sets
 

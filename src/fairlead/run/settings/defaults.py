@@ -57,7 +57,7 @@ def choose_settings(
             rates = STEERED
     if width is None:
         return recipe
-    return fill_pending(recipe, {"optim.learning_rate": _choose_learning_rate(recipe, rates, width, steps)})
+    return fill_pending(recipe, {"optim.learning_rate": choose_learning_rate(recipe, rates, width, steps)})
 
 
 def scale_for_length(recipe: Recipe, length: float) -> dict[str, float]:
@@ -163,7 +163,7 @@ def choose_batch_size(num_rows: int) -> int:
     return _clamp(_round_to_power(math.sqrt(num_rows) / 3), 4, 64)
 
 
-def _choose_learning_rate(recipe: Recipe, rates: Rates, width: int, steps: float) -> float:
+def choose_learning_rate(recipe: Recipe, rates: Rates, width: int, steps: float) -> float:
     adapter = recipe.model.adapter
     rate = rates.full
     if adapter is not None:
