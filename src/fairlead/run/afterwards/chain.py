@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
-from fairlead.errors import MemoryLimitError, ModelError, TrainingError
+from fairlead.errors import FairleadError, Interrupted, ModelError, describe_error
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.results.diagnostics.damage import CheckRecord, Intent
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
@@ -101,8 +100,11 @@ def judge_against(
         return judged
     try:
         return _repair(stage, evidence, judged, judge, repaired_model)
-    except (MemoryLimitError, TrainingError) as error:
-        judged.verdict.warnings.append(f"The damage could not be repaired: {error.message}")
+    except Interrupted:
+        raise
+    except Exception as error:  # A failed repair must not cost the finding that the model is damaged.
+        reason = error.message if isinstance(error, FairleadError) else describe_error(error)
+        judged.verdict.warnings.append(f"The damage could not be repaired: {reason}")
         return judged
 
 
@@ -188,6 +190,9 @@ class _SwappedWeights:
     ) -> None:
         _store_weights(stage, START)
         self._stage = stage
+        # Building an evaluation may compute the reference's log-probabilities, which known rows make unnecessary
+        # unless the model is repaired. Full weights are their own reference only until they are first swapped.
+        self._evaluate = None if rows and stage.models.is_peft else self._build_evaluation()
         is_checked = is_full or can_check_responses(stage)
         self.check = ResponseCheck(stage, self.use, is_full=is_full, saved=saved) if is_checked else None
         self._rows = dict(rows)
@@ -199,20 +204,19 @@ class _SwappedWeights:
         stage.position.clock.step = candidate.step  # At step 0, an evaluation takes the policy for the reference.
         yield
 
-    @cached_property
-    def _evaluation(self) -> Evaluate:
-        """Building it may compute the reference's log-probabilities, which known rows make unnecessary."""
-        with self.use(START):
-            return build_evaluation(find(self._stage.recipe.algorithm), self._stage, PythonInputs())
+    def _build_evaluation(self) -> Evaluate:
+        return build_evaluation(find(self._stage.recipe.algorithm), self._stage, PythonInputs())
 
     def forget_evaluations(self) -> None:
         self._rows.clear()
 
     def evaluate(self, candidate: Candidate) -> Row | None:
         if candidate not in self._rows:
-            evaluate = self._evaluation
+            if self._evaluate is None:
+                with self.use(START):
+                    self._evaluate = self._build_evaluation()
             with self.use(candidate), self._stage.heldout.collect(is_logging=False) as recorded:
-                evaluate()
+                self._evaluate()
             if recorded:
                 self._rows[candidate] = {"step": candidate.step, **recorded[-1]}
         return self._rows.get(candidate)
