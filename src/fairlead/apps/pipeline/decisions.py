@@ -133,10 +133,8 @@ def choose_chain(runs: Sequence[Path]) -> list[Path]:
     has_better = any(decision.is_better for decision in decisions.values())
 
     # The user already has a model without a gain. One with a gain and a side effect is worth more, with its verdict.
-    costly = [run for run, decision in decisions.items() if decision.has_costly_gain]
-    if costly and not has_better:
-        earlier = runs[: runs.index(costly[-1])]
-        return [*(run for run in continued if run in earlier), costly[-1]]
+    if not has_better and (costly_chain := find_costly_chain(runs)):
+        return costly_chain
     if not continued:
         return [runs[-1]]
 
@@ -147,6 +145,19 @@ def choose_chain(runs: Sequence[Path]) -> list[Path]:
 
     final = next(filter(qualifies, reversed(continued)), continued[-1])
     return continued[: continued.index(final) + 1]
+
+
+def find_costly_chain(runs: Sequence[Path]) -> list[Path]:
+    """Return the runs that have led to the last model which was set aside despite a gain. There may be none."""
+    continued: list[Path] = []
+    chain: list[Path] = []
+    for run in runs:
+        decision = read_decision(run)
+        if decision is None or not decision.is_worse:
+            continued.append(run)
+        elif decision.has_costly_gain:
+            chain = [*continued, run]
+    return chain
 
 
 def list_fallbacks(chain: Sequence[Path]) -> list[list[Path]]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from fairlead.apps.pipeline.decisions import choose_chain, list_fallbacks, read_decision
+from fairlead.apps.pipeline.decisions import choose_chain, find_costly_chain, list_fallbacks, read_decision
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json, read_omitted
 from fairlead.apps.pipeline.spec import IF_REWARD_WORKS, PipelineStage, read_pipeline
 from fairlead.data import history
@@ -46,22 +46,10 @@ def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
     """
     runs = list_subject_runs(stage)
     scratch = stage.folder / ".comparison"
-    chain = choose_chain(runs)
-    decision = read_decision(chain[-1])
-    is_worth_repair = repair and (decision is None or decision.is_better or decision.has_costly_gain)
     try:
-        outcome = _judge_chain(chain, scratch, _summarise_metric(runs, chain), repair=is_worth_repair)
-
-        # Each stage was compared only with the one before it, so small harms may have added up to a large one.
-        for shorter in () if outcome.verdict.is_usable else list_fallbacks(chain):
-            earlier = _judge_chain(shorter, scratch, _summarise_metric(runs, shorter), repair=False)
-            if earlier.verdict.result in (Result.IMPROVED, Result.SPECIALISED):
-                earlier.verdict.warnings.append(
-                    f"The model is that of {shorter[-1]}, because compared with the first model, the verdict on "
-                    f"{chain[-1]} is: {outcome.verdict.title}."
-                )
-                outcome = earlier
-                break
+        outcome = _repair_later_stage(runs, scratch) if repair else None
+        if outcome is None:
+            outcome = _judge_best_chain(runs, scratch, repair=repair)
         outcome.verdict.warnings += _describe_failed_rewards(stage)
         summary = _hand_over(stage.home, runs, outcome)
     finally:
@@ -69,6 +57,36 @@ def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
 
     for folder in (stage.home, stage.folder):  # The pipeline adds the latter to its own summary.
         RunDirectory(folder).write_json("summary.json", summary)
+
+
+def _repair_later_stage(runs: Sequence[Path], scratch: Path) -> _Outcome | None:
+    """Return the repaired model of a stage that has learned more than the best one, but was set aside as damaged."""
+    chain = find_costly_chain(runs)
+    if not chain or runs.index(chain[-1]) <= runs.index(choose_chain(runs)[-1]):
+        return None
+    if read_verdict(chain[-1]).result is not Result.DAMAGED:
+        return None
+
+    outcome = _judge_chain(chain, scratch, _summarise_metric(runs, chain), repair=True)
+    return outcome if outcome.repaired_model else None
+
+
+def _judge_best_chain(runs: Sequence[Path], scratch: Path, *, repair: bool) -> _Outcome:
+    chain = choose_chain(runs)
+    decision = read_decision(chain[-1])
+    is_worth_repair = repair and (decision is None or decision.is_better or decision.has_costly_gain)
+    outcome = _judge_chain(chain, scratch, _summarise_metric(runs, chain), repair=is_worth_repair)
+
+    # Each stage was compared only with the one before it, so small harms may have added up to a large one.
+    for shorter in () if outcome.verdict.is_usable else list_fallbacks(chain):
+        earlier = _judge_chain(shorter, scratch, _summarise_metric(runs, shorter), repair=False)
+        if earlier.verdict.result in (Result.IMPROVED, Result.SPECIALISED):
+            earlier.verdict.warnings.append(
+                f"The model is that of {shorter[-1]}, because compared with the first model, the verdict on "
+                f"{chain[-1]} is: {outcome.verdict.title}."
+            )
+            return earlier
+    return outcome
 
 
 def publish_unfinished(home: Path, runs: Sequence[Path]) -> dict[str, Any]:

@@ -205,8 +205,12 @@ def _format_examples(examples: Sequence[Mapping[str, str]]) -> Iterator[str]:
 def format_brief_verdict(verdict: Mapping[str, Any], examples: Sequence[Row]) -> str:
     """Format the result, its cause, its warnings and two examples. They show damage or a failed metric, if any."""
     damaged = as_list(as_mapping(verdict.get("responses")).get("examples"))[:1]
-    chosen = [*damaged, *_list_failures(verdict)[:1], *examples][:2]
-    shown = [_shorten_example(example, MAX_BRIEF_CHARACTERS) for example in chosen]
+    by_prompt: dict[str, dict[str, str]] = {}
+    for example in [*damaged, *_list_failures(verdict)[:1], *examples]:
+        shortened = _shorten_example(example, MAX_BRIEF_CHARACTERS)
+        by_prompt.setdefault(shortened["prompt"], shortened)
+
+    shown = list(by_prompt.values())[:2]
     lines = [
         f"verdict: {format_headline(verdict)}",
         as_text(verdict.get("cause") or ""),
