@@ -87,3 +87,18 @@ def test_a_method_that_the_user_names_is_not_repaired(monkeypatch):
     settings = LEARNS | {"optim.learning_rate": 0.005}
     result = fairlead.align(settings, model="chat", data="rows.jsonl", method="sft")
     assert result.verdict["result"] == "damaged" and has_weights_of_stage(result)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_repairable", "model_stage"), [(True, "dpo"), (False, "sft")])
+def test_a_stage_that_was_set_aside_becomes_the_result_if_it_can_be_repaired(monkeypatch, is_repairable, model_stage):
+    # SFT only makes the kind opening the greedy one. DPO adds the second sentence, which leads into the loop.
+    save_scripted_model(Path("chat"), SCRIPT | {KIND: {END: 0.6, MORE: 0.4}, MORE: {MORE: 0.67, END: 0.33}})
+    if is_repairable:
+        monkeypatch.setattr(repair, "RATES", SUFFICIENT_RATES)
+
+    result = align(**{"dpo.optim.learning_rate": 0.008})
+    stages = result.summary["stages"]
+    assert stages["sft"]["decision"].startswith("kept") and stages["dpo"]["decision"].startswith("set aside")
+    assert (result.verdict["result"], result.summary["model_stage"]) == ("improved", model_stage)
+    assert result.summary.get("repaired", False) == is_repairable and respond(result) in (KIND, KIND + MORE)

@@ -8,7 +8,7 @@ from sklearn.metrics import roc_auc_score
 from fairlead.results.diagnostics.heldout import compare_rows
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.verdict import decide
-from fairlead.results.diagnostics.wording import format_change
+from fairlead.results.diagnostics.wording import format_brief_verdict, format_change
 
 
 def compare(kind, before, after, **columns):
@@ -74,3 +74,9 @@ def test_ten_correct_pairs_of_ten_leave_some_uncertainty():
 
 def test_a_change_without_an_interval_is_not_printed():
     assert format_change({"metric": "loss", "before": 2.0, "after": 1.0, "change": {"mean": -1.0, "low": None}}) == ""
+
+
+def test_the_brief_verdict_does_not_show_an_example_of_damage_twice():
+    first, second = ({"prompt": prompt, "before": "Yes.", "after": "No, no, no."} for prompt in ("Why?", "How?"))
+    text = format_brief_verdict({"result": "damaged", "responses": {"examples": [first]}}, [first, second])
+    assert (text.count("Example: Why?"), text.count("Example: How?")) == (1, 1)
