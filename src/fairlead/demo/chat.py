@@ -75,7 +75,8 @@ def run_rlhf(out: Path, pairs: Path, *, model: str = MODEL, seed: int = 0) -> di
 
     questions = QUESTIONS / "heldout_prompts.jsonl"
     scores = {"friendly": is_friendly, "right": right}
-    evaluate(out, reference=model, prompts=questions, scores=scores, max_new_tokens=64, temperature=0.5, seed=seed)
+    # The responses are greedy, because the luck of one sample per question would outweigh a change in the keywords.
+    evaluate(out, reference=model, prompts=questions, scores=scores, max_new_tokens=64, temperature=0.0, seed=seed)
     return result.summary
 
 

@@ -101,6 +101,12 @@ def test_labels_are_not_damage_but_always_giving_the_same_one_is():
     assert list_damage(build_labels("yes"), preferred=build_labels(*["yes"] * 9, "no")) == []
 
 
+def test_one_label_for_all_prompts_needs_more_prompts_but_a_reply_that_the_data_lack_does_not():
+    same = build_labels("yes")
+    assert assess_responses(build_record(same, preferred=build_labels("yes", "no")), PLAIN).doubtful_sets >= {"greedy"}
+    assert not assess_responses(build_record(same, preferred=build_responses()), PLAIN).doubtful_sets
+
+
 def test_refusing_everything_is_damage_although_the_data_prefer_some_refusals():
     refusal = {"answer": "Sorry, I cannot help with that.", "dependence": 0.0}
     preferred = build_responses(affected=20, **refusal)

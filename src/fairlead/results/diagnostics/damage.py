@@ -240,6 +240,9 @@ def _needs_more_responses(finding: DefectFinding, status: Status) -> bool:
 
 def _is_certain_damage(finding: DefectFinding) -> bool:
     """Return whether damage would remain even if its excess were one standard error lower."""
+    # If the data have labels, the prompts that were read so far may happen to need the same one.
+    if finding.defect == "stock" and finding.preferred:
+        return False
     return finding.status == "damage" and finding.excess - finding.margin / 2 >= TOLERANCE
 
 
