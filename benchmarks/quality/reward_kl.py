@@ -6,7 +6,7 @@ The task is that of the recipe imdb-sentiment-gpt2, with a smaller model and sho
 from its generic recipe, so its learning rate is automatic. All have the same adapter, KL budget and number of scored
 responses. One evaluator then measures their checkpoints on the same prompts with the same random numbers. Progress is
 saved in --work, so the same command resumes. The script writes benchmarks/results/reward-kl.json and
-benchmarks/methods/reward-kl.svg.
+a chart beside it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from benchmarks.common.pipelines import RESULTS, ROOT, Row, about, read_json, read_rows, write_result
+from benchmarks.common.pipelines import RESULTS, Row, about, read_json, read_rows, write_result
 from benchmarks.walkthroughs.walkthrough import SVG_STYLE, format_estimate, format_table, save_svg
 from matplotlib import rc_context
 from matplotlib.figure import Figure
@@ -57,7 +57,7 @@ GROUP_SIZE = 4
 """Responses per prompt for every method except PPO, which samples one."""
 DPO_EPOCHS = 3
 """The online methods train on each response once. DPO repeats its pairs, as its recipe does with small files."""
-CHART = ROOT / "benchmarks" / "methods" / "reward-kl.svg"
+CHART = RESULTS / "reward-kl.svg"
 
 
 class Evaluator:

@@ -1,11 +1,12 @@
-"""Formats the results of the speed benchmarks for the manual: `python -m benchmarks.speed.table`."""
+"""Formats the results of the speed benchmarks for the manual: `python -m benchmarks.speed.table NAME ...`."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from benchmarks.common.tables import format_table, read
+from benchmarks.common.tables import RESULTS, format_table, read
 
 Case = Mapping[str, Any]
 
@@ -187,4 +188,5 @@ if __name__ == "__main__":
         "interfaces": (format_interfaces,),
         "time-to-result": (format_runs,),
     }
-    print(*(table(read(name)) for name, formats in tables.items() for table in formats), sep="\n\n")
+    names = sys.argv[1:] or [name for name in tables if (RESULTS / f"{name}.json").is_file()]
+    print(*(table(read(name)) for name in names for table in tables[name]), sep="\n\n")

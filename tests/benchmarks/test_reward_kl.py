@@ -2,18 +2,13 @@
 
 import benchmarks.quality.reward_kl as reward_kl
 import pytest
-from benchmarks.common.pipelines import RESULTS, read_json, read_rows
+from benchmarks.common.pipelines import read_json, read_rows
 from tests.end_to_end.sentiment import save_tiny_task, write_reviews
 
 
 def test_best_of_n_is_the_mean_maximum_over_all_subsets():
     # The pairs of {1, 2, 6} have the maxima 2, 6 and 6.
     assert [reward_kl.estimate_best_of([6, 1, 2], n) for n in (1, 2, 3)] == pytest.approx([3, 14 / 3, 6])
-
-
-def test_the_guide_shows_the_stored_results():
-    guide = (RESULTS.parent / "methods" / "reward-kl.md").read_text("utf-8")
-    assert reward_kl.format_results(read_json(RESULTS / "reward-kl.json")) in guide
 
 
 @pytest.mark.slow

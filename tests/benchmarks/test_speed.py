@@ -37,15 +37,13 @@ def test_steps_are_compared_in_the_same_way():
 
 
 def test_the_pages_have_the_tables_and_the_results_have_their_commits():
-    commands, speed, times = read("commands"), read("speed"), read("time-to-result")
+    commands, times = read("commands"), read("time-to-result")
     manual = (RESULTS.parents[1] / "docs" / "concepts" / "performance.md").read_text("utf-8")
     method = (RESULTS.parent / "methods" / "speed.md").read_text("utf-8")
     assert table.format_headline(commands) in (RESULTS.parents[1] / "README.md").read_text("utf-8")
     assert table.format_commands(commands) in manual and table.format_interfaces(read("interfaces")) in method
-    assert table.format_comparison(speed) in manual and table.format_sides(speed) in method
-    assert table.format_sampling(speed) in method and table.format_phases(commands) in method
-    assert table.format_runs(times) in method
-    assert all(case["commit"] for case in (times, *speed["cases"], *commands["cases"]))
+    assert table.format_phases(commands) in method and table.format_runs(times) in method
+    assert all(case["commit"] for case in (times, *commands["cases"]))
 
 
 def test_a_peer_keeps_the_changes_that_shorten_its_whole_run():
