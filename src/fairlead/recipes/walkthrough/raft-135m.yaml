@@ -49,8 +49,6 @@ stages:
     raft: {reward: "${reward}", max_new_tokens: 96, num_eval_prompts: 64}
     raft.clean: [first_turn, strip]
     raft.discard: [empty, hashes, repeats]
-    # The reward prefers long responses, so the best of eight is often one that the limit has cut off.
-    raft.missing_eos_penalty: 2
   unfiltered:  # Four rounds. The bonus plants the flaw that the source found in its reward model.
     train: raft
     model.path: "${sft}"
