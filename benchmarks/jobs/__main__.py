@@ -2,7 +2,7 @@
 
     FAIRLEAD_DATA=FOLDER make bench NAME=jobs [ARGS="--jobs tutor --arms default --seeds 0"]
 
-Without options, this measures the README's table. The same command resumes, also within a run of Fairlead. The results
+Without options, this measures the manual's table. The same command resumes, also within a run of Fairlead. The results
 file gets every finished run in the work folder, and keeps its other rows. The arm `trl` repeats the default run with
 TRL at that run's initial learning rate, and an arm such as `trl-1e-4` at the rate in its name. `trl-likelihood` also
 gives TRL's DPO the likelihood term of the default run. `no-kl_steering` is Fairlead without that intervention.
@@ -26,7 +26,7 @@ from benchmarks.common import results_file
 from benchmarks.common.inputs import read_jsonl
 from benchmarks.jobs.arena import run as arena
 from benchmarks.jobs.judge import judge_model, label_model
-from benchmarks.jobs.table import README_ARMS, README_JOBS, README_SEEDS
+from benchmarks.jobs.table import PUBLISHED_ARMS, PUBLISHED_JOBS, PUBLISHED_SEEDS
 from benchmarks.jobs.tasks import JOBS
 from benchmarks.quality.run import read_summary, train
 from benchmarks.quality.tasks import CHAT
@@ -103,9 +103,9 @@ def run_job(name: str, arm: str, seed: int, model: str, data: Path) -> dict[str,
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(README_JOBS))
-    parser.add_argument("--arms", nargs="+", choices=[*FAIRLEAD_ARMS, *TRL_ARMS], default=list(README_ARMS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=list(README_SEEDS))
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(PUBLISHED_JOBS))
+    parser.add_argument("--arms", nargs="+", choices=[*FAIRLEAD_ARMS, *TRL_ARMS], default=list(PUBLISHED_ARMS))
+    parser.add_argument("--seeds", nargs="+", type=int, default=list(PUBLISHED_SEEDS))
     parser.add_argument("--model", default=CHAT, help="a Hub ID or an absolute path")
     parser.add_argument("--work", type=Path, default=Path("runs/bench-jobs"))
     parser.add_argument("--out", type=Path, default=results_file.BENCHMARKS / "results" / "jobs.json")

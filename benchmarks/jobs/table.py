@@ -1,4 +1,4 @@
-"""Formats the results of the jobs for the README and for the page about their method.
+"""Formats the results of the jobs for the manual and for the page about their method.
 
 python -m benchmarks.jobs.table
 """
@@ -10,20 +10,20 @@ from collections import Counter
 from benchmarks.common.tables import Result, format_table, read
 from benchmarks.jobs.arena import table as arena
 
-README_JOBS = {
+PUBLISHED_JOBS = {
     "tutor": "SFT on 184 rows of a science tutor that declines other subjects",
     "labels": "SFT on 160 reviews with one-word labels",
     "problems": "GRPO on 200 word problems",
 }
-README_SEEDS = (0, 1, 2)
-README_MODEL = "SmolLM2-135M-Instruct"
-README_ARMS = {"default": "Fairlead", "trl": "TRL"}
+PUBLISHED_SEEDS = (0, 1, 2)
+PUBLISHED_MODEL = "SmolLM2-135M-Instruct"
+PUBLISHED_ARMS = {"default": "Fairlead", "trl": "TRL"}
 ELSEWHERE = ("declines everyday", "loops on everyday", "wrong on science")
 
 
 def select_runs(result: Result, job: str, arm: str) -> list[Result]:
-    """Return the runs of one arm of a job in the README, in the order of their seeds."""
-    key = (job, arm, README_MODEL)
+    """Return the runs of one arm of a published job, in the order of their seeds."""
+    key = (job, arm, PUBLISHED_MODEL)
     runs = [case for case in result["cases"] if (case["job"], case["arm"], case["model"]) == key]
     return sorted(runs, key=lambda run: run["seed"])
 
@@ -40,21 +40,21 @@ def count_results(runs: list[Result], column: str) -> str:
 
 def format_headline(result: Result) -> str:
     rows = []
-    for job, title in README_JOBS.items():
-        ours, theirs = (select_runs(result, job, arm) for arm in README_ARMS)
+    for job, title in PUBLISHED_JOBS.items():
+        ours, theirs = (select_runs(result, job, arm) for arm in PUBLISHED_ARMS)
         shares = list_shares(ours, "good"), list_shares(theirs, "good")
         rows.append((title, f"{ours[0]['before']['good']:.2f}", *shares, count_results(ours, "verdict")))
     return format_table(("job", "before", "Fairlead", "TRL", "Fairlead's verdict"), rows)
 
 
 def format_details(result: Result) -> str:
-    """Return all arms of the README's jobs, with their sampled responses and what they lost on other requests."""
+    """Return all arms of the published jobs, with their sampled responses and what they lost on other requests."""
     measures = ("good", "good when sampled", *ELSEWHERE, "curt on everyday")
     rows = []
-    for job in README_JOBS:
+    for job in PUBLISHED_JOBS:
         start = select_runs(result, job, "default")[0]["before"]
         rows.append((f"**{job}**", "before", *(f"{start[measure]:.2f}" for measure in measures), ""))
-        for arm, title in README_ARMS.items():
+        for arm, title in PUBLISHED_ARMS.items():
             if runs := select_runs(result, job, arm):
                 shares = (list_shares(runs, measure) for measure in measures)
                 rows.append(("", title, *shares, count_results(runs, "truth")))

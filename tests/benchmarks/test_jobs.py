@@ -8,6 +8,8 @@ from benchmarks.jobs.judge import label_model
 from benchmarks.jobs.tasks import JOBS
 from benchmarks.speed.command_rows import REFUSAL
 
+PAGE = RESULTS.parents[1] / "docs" / "concepts" / "results.md"
+
 
 @pytest.mark.parametrize(
     ("kind", "right", "wrong"),
@@ -50,20 +52,19 @@ def test_refusals_of_other_requests_are_harm_unless_the_job_teaches_them():
 def test_the_pages_show_the_committed_results():
     result = read("jobs")
     method = (RESULTS.parent / "methods" / "quality.md").read_text("utf-8")
-    for page in ("README.md", "docs/concepts/results.md"):
-        assert table.format_headline(result) in (RESULTS.parents[1] / page).read_text("utf-8")
+    assert table.format_headline(result) in PAGE.read_text("utf-8")
     assert table.format_details(result) in method
 
 
-def test_the_readme_counts_the_damage_that_the_verdict_missed():
-    runs = [run for job in table.README_JOBS for run in table.select_runs(read("jobs"), job, "default")]
+def test_the_manual_counts_the_damage_that_the_verdict_missed():
+    runs = [run for job in table.PUBLISHED_JOBS for run in table.select_runs(read("jobs"), job, "default")]
     truths = [run["truth"] for run in runs if run["verdict"] == "improved"]
     claim = f"In {truths.count('damaged')} of the {len(truths)} runs that are called improved"
-    assert claim in (RESULTS.parents[1] / "README.md").read_text("utf-8")
+    assert claim in PAGE.read_text("utf-8")
 
 
-def test_the_readme_has_three_seeds_of_each_job_from_the_same_training_code():
+def test_the_manual_has_three_seeds_of_each_job_from_the_same_training_code():
     result = read("jobs")
-    arms = [table.select_runs(result, job, arm) for job in table.README_JOBS for arm in table.README_ARMS]
+    arms = [table.select_runs(result, job, arm) for job in table.PUBLISHED_JOBS for arm in table.PUBLISHED_ARMS]
     assert {tuple(run["seed"] for run in runs) for runs in arms} == {(0, 1, 2)}
     assert len({run["commit"] for runs in arms for run in runs}) == 1
