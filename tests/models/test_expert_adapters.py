@@ -233,3 +233,27 @@ def test_a_run_of_version_0_3_in_which_the_seven_targets_left_out_the_experts_co
     store_as_version(tmp_path / "runs/sft", 2)
     later = fairlead.train("orpo", SHORT, model=fairlead.train("sft", settings, **inputs), data=PAIRS)
     assert all("self_attn" in name for name in read_shapes(later.path / "model"))
+
+
+@pytest.mark.parametrize("settings", [{"model.adapter.dropout": 0.05}, EXPERTS], ids=["linear", "experts"])
+def test_an_adapter_on_shared_experts_loads_in_peft_and_merges_with_short_names_too(tmp_path, settings):
+    # peft shortens a list of 20 or more names.
+    base = save_checkpoint("qwen2_moe", tmp_path / "base", num_hidden_layers=4, layer_types=None)
+    settings = SHORT | settings | {"run.directory": str(tmp_path), "optim.learning_rate": 0.01}
+    adapter = fairlead.train("dpo", settings, model=base, data=PAIRS).path / "model"
+    with hide_spurious_warnings():
+        plain = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), adapter).eval()
+    assert sum("lora_A" in name for name, _ in plain.named_parameters()) == sum(
+        "lora_A" in key for key in load_file(adapter / "adapter_model.safetensors")
+    )
+
+    # Version 0.5 saved the short names.
+    file = adapter / "adapter_config.json"
+    config = json.loads(file.read_bytes())
+    config["target_modules"] = sorted({name.rpartition(".")[2] for name in config["target_modules"]})
+    assert "up_proj" in config["target_modules"]
+    file.write_text(json.dumps(config))
+
+    fairlead.merge(adapter, tmp_path / "merged")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
+    torch.testing.assert_close(compute_plain(merged), compute_plain(plain), atol=1e-4, rtol=0)

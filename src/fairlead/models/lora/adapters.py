@@ -9,7 +9,7 @@ import copy
 import json
 import types
 import warnings
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -19,7 +19,13 @@ from torch import Tensor, nn
 
 from fairlead.config import AdapterSection
 from fairlead.errors import ModelError
-from fairlead.models.architecture import get_language_model_class, get_text_prefix, is_encoder, list_classifier_modules
+from fairlead.models.architecture import (
+    count_fused_expert_parameters,
+    get_language_model_class,
+    get_text_prefix,
+    is_encoder,
+    list_classifier_modules,
+)
 from fairlead.models.fast import dora, lora_layers
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
@@ -269,13 +275,8 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
             f"cannot continue the adapter {folder}, which uses {', '.join(unsupported)}",
             hint=f"merge it into its base model first: fairlead merge {folder} --out DIR",
         )
-    names = {
-        key.split(".lora_")[0].removeprefix("base_model.model.")
-        for key in read_adapter_weights(folder)
-        if ".lora_" in key
-    }
     parameters = tuple(sorted(config.get("target_parameters") or ()))
-    names = {name for name in names if not any(_owns(name, parameter) for parameter in parameters)}
+    names = _list_adapted_modules(read_adapter_weights(folder), parameters)
     if has_fused_patterns(config):
         names |= {part for name in parameters if name.endswith(FUSED_PROJECTION) for part in split_fused_name(name)}
         parameters = tuple(name for name in parameters if not name.endswith(FUSED_PROJECTION))
@@ -298,6 +299,12 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
     )
 
 
+def _list_adapted_modules(keys: Iterable[str], parameters: Collection[str]) -> set[str]:
+    """Return the full names of the modules in an adapter file, without those that wrap one of ``parameters``."""
+    names = {key.split(".lora_")[0].removeprefix("base_model.model.") for key in keys if ".lora_" in key}
+    return {name for name in names if not any(_owns(name, parameter) for parameter in parameters)}
+
+
 def _owns(module: str, parameter: str) -> bool:
     """Return whether a module in an adapter file wraps one of the `target_parameters`. peft nests such wrappers."""
     owner = parameter.rpartition(".")[0] or "experts"
@@ -314,6 +321,25 @@ def read_adapter_weights(folder: Path) -> dict[str, Tensor]:
         raise ModelError(
             f"cannot read the adapter weights in {folder}: {error}", hint="download or save the adapter again"
         ) from error
+
+
+def load_saved_adapter(model: Any, folder: str | Path, **options: Any) -> Any:
+    """Return `PeftModel.from_pretrained`, without adapters on experts for which the file has no weights.
+
+    peft shortens `target_modules` to names such as `up_proj`. When it loads them again, it takes the name of a shared
+    expert's layer for that of the fused experts too.
+    """
+    from peft import LoraConfig, PeftConfig, PeftModel
+
+    config = PeftConfig.from_pretrained(str(folder))
+    if isinstance(config, LoraConfig) and count_fused_expert_parameters(model):
+        names = _list_adapted_modules(read_adapter_weights(Path(folder)), config.target_parameters or ())
+        # A file from transformers 4 has a module for each expert, which peft must convert.
+        if names <= dict(model.named_modules()).keys():
+            config.target_modules = sorted(names)
+
+    with hide_spurious_warnings():
+        return PeftModel.from_pretrained(model, folder, config=config, **options)
 
 
 def is_for_text_model(folder: Path, config: Any) -> bool:
@@ -349,6 +375,8 @@ def save_adapter(wrapped: Any, name: str, folder: Path, *, score: Tensor | None 
     config.base_model_name_or_path = str(Path(base).absolute()) if base and Path(base).exists() else base
     config.revision = config.revision or getattr(wrapped.get_base_model().config, "_commit_hash", None)
     weights = _get_state_dict(wrapped, name)
+    if count_fused_expert_parameters(wrapped.get_base_model()):  # `load_saved_adapter` explains the full names.
+        config.target_modules = sorted(_list_adapted_modules(weights, config.target_parameters or ()))
     embedding, head = (getattr(module, "modules_to_save", {}) for module in get_embeddings(wrapped.get_base_model()))
     config.ensure_weight_tying = name in embedding and name in head and embedding[name].weight is head[name].weight
     if score is not None:

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fairlead.models.lora.adapters import load_saved_adapter
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.ops.rounding import DROPPED_BITS, stochastic_round
 
@@ -27,11 +28,7 @@ def round_weights(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
 
 def merge_saved_adapter(model: Any, folder: str | Path) -> Any:
     """Return the model with a saved adapter merged into its weights, all of which are trainable."""
-    from peft import PeftModel
-
-    with hide_spurious_warnings():
-        adapted = PeftModel.from_pretrained(model, folder)
-    return merge_and_unload(adapted).requires_grad_(True)
+    return merge_and_unload(load_saved_adapter(model, folder)).requires_grad_(True)
 
 
 @torch.no_grad()

@@ -18,7 +18,7 @@ from fairlead.models.fast.fast_paths import FastPaths, MismatchError, find_failu
 from fairlead.models.loading.mapped import read_mapped
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.models.loading.tokenizer import load_tokenizer
-from fairlead.models.lora.plain_peft import hide_spurious_warnings
+from fairlead.models.lora.adapters import load_saved_adapter
 from fairlead.models.merge.run import write_model
 from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.tensors import Tensors
@@ -66,11 +66,8 @@ def _write_copy(source: MergeSource, folder: Path, target: ShardTarget, options:
 
 def _compare_with_peft(source: MergeSource, folder: Path, target: ShardTarget, options: dict[str, Any]) -> None:
     """Raise MismatchError unless the copy agrees with the unmerged adapter. Both pass through the device in layers."""
-    from peft import PeftModel
-
     merged, adapted = (read_mapped(str(path), torch.float32, **options) for path in (folder, source.base))
-    with hide_spurious_warnings():
-        PeftModel.from_pretrained(adapted, source.folder, torch_device="cpu")
+    load_saved_adapter(adapted, source.folder, torch_device="cpu")
 
     tokenizer = load_tokenizer(str(folder))
     outputs: list[torch.Tensor] = []

@@ -22,7 +22,7 @@ from torch.nn.utils.rnn import pad_sequence
 from fairlead.config import QuantizeSection
 from fairlead.models.architecture import count_usable_positions, is_encoder
 from fairlead.models.loading.pretrained import read_config, read_model
-from fairlead.models.lora.adapters import is_for_text_model
+from fairlead.models.lora.adapters import is_for_text_model, load_saved_adapter
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.merge.deltas import Delta
 
@@ -126,8 +126,6 @@ def load_with_adapters(
     ``target`` is the configuration of the merged model. With ``quantised``, the base is quantised and then
     dequantised before its first forward pass, which would repack the weights on some CPUs.
     """
-    from peft import PeftModel
-
     options: dict[str, Any] = {"num_labels": target.num_labels, "needs_head": not deltas} if scores else {}
     text_only = bool(deltas) and is_for_text_model(deltas[-1].folder, read_config(str(base)))
     if scores and text_only:
@@ -143,7 +141,7 @@ def load_with_adapters(
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # peft warns about tied embeddings, which the merge unties if necessary.
         for delta in deltas:
-            model = PeftModel.from_pretrained(model, delta.folder)
+            model = load_saved_adapter(model, delta.folder)
             if delta is not deltas[-1]:
                 model = model.merge_and_unload()
     return model.eval()
