@@ -181,3 +181,14 @@ def test_a_model_with_an_unknown_logit_transform_fails_the_check(family: str, se
     config = AutoConfig.for_model(family, **sizes, **heads, **setting, eos_token_id=1)
     with pytest.raises(ModelError, match="does not compute its logits as"):
         check_logits(AutoModelForCausalLM.from_config(config))
+
+
+def test_a_head_that_does_more_than_a_linear_layer_fails_the_check() -> None:
+    class ScaledHead(torch.nn.Linear):
+        def forward(self, input: Tensor) -> Tensor:
+            return super().forward(input) * torch.linspace(0.5, 2, self.out_features)
+
+    model = build_plain_model("llama", torch.float32)
+    model.lm_head.__class__ = ScaledHead
+    with pytest.raises(ModelError, match="not a plain linear layer"):
+        check_logits(model)

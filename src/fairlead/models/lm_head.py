@@ -177,6 +177,12 @@ def check_logits(model: PreTrainedModel) -> None:
     dtype = model.dtype
     if head is None:
         raise ModelError(f"{model.config.model_type} has no output head", hint="use a causal language model")
+
+    # Training reads the head's weight and bias without calling it, whereas the comparison below calls it.
+    layer, _ = _unwrap_head(head)
+    if type(layer).forward is not nn.Linear.forward:
+        raise ModelError(f"the output head of {model.config.model_type} is not a plain linear layer")
+
     if model.device.type == "meta":
         return
     generator = torch.Generator().manual_seed(0)
