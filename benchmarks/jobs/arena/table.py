@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import fmean, mode
+from statistics import fmean
 
 from benchmarks.common.tables import Result, format_table
 from benchmarks.jobs.arena.routes import BEFORE, ROUTES, TRL_ROUTES
@@ -20,11 +20,6 @@ def average(trials: Sequence[Result], measure: str) -> float:
     return fmean(trial[measure] for trial in trials)
 
 
-def find_usual_instructions(result: Result) -> str:
-    """Return the instruction set that most trials ran on. Times on another one cannot be compared with theirs."""
-    return mode(case["instructions"] for case in result["cases"] if "seconds" in case)
-
-
 def format_quality(trials: Sequence[Result]) -> str:
     return f"{average(trials, 'greedy'):.2f} / {average(trials, 'sampled'):.2f}"
 
@@ -37,8 +32,7 @@ def format_best(result: Result, task: str, routes: Sequence[str]) -> str:
 
     best = max(by_route, key=lambda route: average(by_route[route], "greedy") + average(by_route[route], "sampled"))
     trials = by_route[best]
-    timed = [trial for trial in trials if trial.get("instructions") == find_usual_instructions(result)]
-    minutes = f"; {average(timed, 'seconds') / 60:.0f} min" if timed else ""
+    minutes = f"; {average(trials, 'seconds') / 60:.0f} min" if "seconds" in trials[0] else ""
     name = f" (`{best}`)" if len(routes) > 1 else ""
     return f"{format_quality(trials)}{minutes}{name}"
 
@@ -65,8 +59,6 @@ def format_trials(result: Result) -> str:
                     template += f" (chosen: {trial['chosen_template']:.2f})"
                 harm = f"{trial['harm']:.2f}" if "harm" in trial else ""
                 minutes = f"{trial['seconds'] / 60:.1f}" if "seconds" in trial else ""
-                if minutes and trial["instructions"] != find_usual_instructions(result):
-                    minutes += f" ({trial['instructions']})"
                 outcome = ", ".join(filter(None, (trial.get("model_stage"), trial.get("verdict"))))
                 rows.append((task, route, trial["seed"], format_quality([trial]), template, harm, minutes, outcome))
     return format_table(("task", "route", "seed", "good", "template", "harm", "minutes", "stage and verdict"), rows)

@@ -9,7 +9,6 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-import torch
 from benchmarks.common import results_file
 from benchmarks.jobs.arena.grading import measure_template
 from benchmarks.jobs.arena.judge import judge_model
@@ -41,8 +40,7 @@ def run_trial(name: str, route: str, seed: int, data: Path, work: Path) -> Row:
         write_jsonl(folder / FILE, files.feedback)
         commit = results_file.read_commit("src")
         seconds = run_commands(ROUTES[route](Inputs(start, task.is_thumbs, seed)), folder)
-        timing = {"seconds": seconds, "instructions": torch.backends.cpu.get_cpu_capability()}
-        training.write_text(json.dumps({"commit": commit, **timing, **_read_outcome(folder / RESULT)}))
+        training.write_text(json.dumps({"commit": commit, "seconds": seconds, **_read_outcome(folder / RESULT)}))
     return (
         record | json.loads(training.read_text()) | judge_model(task, str(folder / RESULT), files.tests, data, folder)
     )
