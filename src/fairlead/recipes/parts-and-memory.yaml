@@ -25,20 +25,8 @@ data:
   path: https://ai.stanford.edu/~amaas/data/sentiment/aclImdb_v1.tar.gz
 shared:
   data: {path: "${prepared}", template: plain, max_length: 32, eval_fraction: 0}
-  policy: {path: "${model}", dtype: "${dtype}", adapter: {rank: 8, alpha: 16}}
-  optim: {learning_rate: 1e-3}
-  ppo:
-    reward: "${reward}"
-    rollout_size: 32
-    num_samples: 1
-    epochs: 1
-    max_new_tokens: 12
-    kl_coef: 0.02
-    value_coef: 0.1
-    num_eval_prompts: 128
-    eval_samples: 1
-    reward_scaling: none
-    reward_center: false
+  policy: {path: "${model}", dtype: "${dtype}"}
+  ppo: {reward: "${reward}", max_new_tokens: 12, rollout_size: 8}
   memory:
     algorithm: ppo
     model: {dtype: "${dtype}", adapter: {rank: 8, alpha: 16}}
@@ -53,33 +41,27 @@ stages:
   large: {train: "${shared.memory}", model.path: "${sizes.large}"}
   a2c:  # One step per round, without clipping.
     train: ppo
-    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
-    optim: "${shared.optim}"
     train.steps: 48
-    train.batch_size: 16
+    train.batch_size: 4
     ppo: "${shared.ppo}"
-    ppo.rollout_size: 16
+    ppo.rollout_size: 4
     ppo.clip_range: null
     ppo.value_clip_range: null
   ppo:
     train: ppo
-    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
-    optim: "${shared.optim}"
     train.steps: 48
-    train.batch_size: 16
+    train.batch_size: 4
     ppo: "${shared.ppo}"
   ptx:  # Adds the language-modelling loss on reviews to every step.
     train: ppo
-    train.safeguards: false
     model: "${shared.policy}"
     data: "${shared.data}"
-    optim: "${shared.optim}"
     train.steps: 48
-    train.batch_size: 16
+    train.batch_size: 4
     ppo: "${shared.ppo}"
     ppo.ptx: {path: "${prepared}/pretrain.jsonl", coef: 0.5, batch_size: 4, limit: 256}
   evaluation:
