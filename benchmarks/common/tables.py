@@ -48,19 +48,6 @@ def invariance(result: Result) -> str:
     return "\n".join(lines)
 
 
-def mutants(result: Result) -> str:
-    """Seeded defects by the part of the package they were put into."""
-    rows = [(case["file"].split("/")[0], case) for case in result["cases"]]
-    lines = ["| package | written | random | equivalent | caught |", "|---" * 5 + "|"]
-    for part in [*dict.fromkeys(part for part, _ in rows), "all"]:
-        own = [case for at, case in rows if part in (at, "all")]
-        drawn, same = (sum(bool(case[name]) for case in own) for name in ("drawn", "equivalent"))
-        caught = sum(case["caught"] for case in own)
-        name = part if part == "all" else f"`{part}`"
-        lines.append(f"| {name} | {len(own) - drawn} | {drawn} | {same} | {caught} of {len(own) - same} |")
-    return "\n".join(lines)
-
-
 def chaos(result: Result) -> str:
     """Runs that were killed, by algorithm."""
     groups = {
@@ -182,7 +169,6 @@ TABLES: dict[str, tuple[Callable[[Result], str], ...]] = {
     "agents": (format_agents,),
     "half-precision": (format_half_precision,),
     "conformance": (convergence, bias, invariance),
-    "mutants": (mutants,),
     "chaos": (chaos,),
     "parity": (parity,),
 }

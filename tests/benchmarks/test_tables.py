@@ -15,7 +15,6 @@ PAGES = {
     "conformance": "verification.md",
     "chaos": "verification.md",
     "parity": "verification.md",
-    "mutants": "verification.md",
 }
 
 
