@@ -54,15 +54,17 @@ def test_each_text_is_computed_once_when_its_step_begins(tmp_path, monkeypatch, 
 
 
 @pytest.mark.slow
-def test_a_run_that_has_precomputed_its_reference_resumes_with_it(tmp_path, monkeypatch):
+def test_a_run_that_has_precomputed_its_reference_resumes_step_by_step(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(reference, "MIN_CACHED_FLOPS", 0)
     inputs = {"model": save_checkpoint("qwen3", "base"), "data": PAIRS}
     with stop_after_step(1), pytest.raises(Terminated):
         fairlead.train("dpo", SETTINGS, **inputs)
     monkeypatch.setattr(reference, "MAX_PRECOMPUTED", 4)
-    monkeypatch.setattr(reference, "measure", lambda *_: pytest.fail("the reference was computed again"))
-    assert fairlead.train("dpo", SETTINGS, **inputs).summary["steps"] == 6
+    resumed = fairlead.train("dpo", SETTINGS, **inputs)
+    whole = fairlead.train("dpo", SETTINGS | {"run.name": "whole"}, **inputs)
+    assert resumed.summary["steps"] == 6
+    assert_close(*(load_file(run.path / "model" / ADAPTER) for run in (resumed, whole)), atol=1e-6, rtol=0)
 
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["Ctrl-C", "killed"])

@@ -37,6 +37,11 @@ EXPERTS = {"model.adapter.target_parameters": "experts"}
 SEVEN = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
 
 
+def keep_attention(_, names):
+    """These are the layers of GLM-4 MoE on which peft 0.21 could load an adapter."""
+    return [name for name in names if "self_attn" in name]
+
+
 def compute_plain(model):
     return model(IDS).logits[0, :-1].log_softmax(-1).gather(1, IDS[0, 1:, None])[:, 0]
 
@@ -229,6 +234,7 @@ def test_a_run_of_version_0_3_in_which_the_seven_targets_left_out_the_experts_co
     settings = SHORT | {"model.adapter.target_modules": SEVEN}
     with monkeypatch.context() as former, stop_after_step(1), pytest.raises(Terminated):
         former.setattr("fairlead.models.lora.targets._list_expert_names", lambda _: {})
+        former.setattr("fairlead.models.lora.targets._keep_loadable", keep_attention)
         fairlead.train("sft", settings, **inputs)
     store_as_version(tmp_path / "runs/sft", 2)
     later = fairlead.train("orpo", SHORT, model=fairlead.train("sft", settings, **inputs), data=PAIRS)
@@ -247,7 +253,7 @@ def test_an_adapter_on_shared_experts_loads_in_peft_and_merges_with_short_names_
         "lora_A" in key for key in load_file(adapter / "adapter_model.safetensors")
     )
 
-    # Version 0.5 saved the short names.
+    # Version 0.5 saved the short names, if it ran with peft 0.22.
     file = adapter / "adapter_config.json"
     config = json.loads(file.read_bytes())
     config["target_modules"] = sorted({name.rpartition(".")[2] for name in config["target_modules"]})
@@ -257,3 +263,15 @@ def test_an_adapter_on_shared_experts_loads_in_peft_and_merges_with_short_names_
     fairlead.merge(adapter, tmp_path / "merged")
     merged = AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     torch.testing.assert_close(compute_plain(merged), compute_plain(plain), atol=1e-4, rtol=0)
+
+
+def test_a_run_of_version_0_5_that_left_out_the_shared_experts_resumes_and_is_continued(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    inputs = {"model": save_checkpoint("glm4_moe", tmp_path / "base"), "data": PAIRS}
+    with monkeypatch.context() as former, stop_after_step(1), pytest.raises(Terminated):
+        former.setattr("fairlead.models.lora.targets._keep_loadable", keep_attention)
+        fairlead.train("sft", SHORT, **inputs)
+    store_as_version(tmp_path / "runs/sft", 6)
+
+    later = fairlead.train("dpo", SHORT, model=fairlead.train("sft", SHORT, **inputs).path, data=PAIRS)
+    assert all("self_attn" in name for name in read_shapes(later.path / "model"))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -179,6 +179,19 @@ def exclude_expert_names(model: Any, section: AdapterSection) -> AdapterSection:
     if not all(any(_matches(full_name, name) for full_name in linears) for name in spec):
         return section  # That version refused these settings.
     return section.model_copy(update={"target_modules": tuple(find_target_modules(model, section))})
+
+
+def omit_unsaved_mlp_layers(model: Any, section: AdapterSection, saved: Collection[str]) -> AdapterSection:
+    """Return settings that adapt only the ``saved`` layers, if all others are named like the layers of an expert.
+
+    Before version 0.22, peft could not load an adapter on those layers of a mixture of experts. The same settings
+    therefore selected fewer layers when the weights were saved.
+    """
+    selected = find_target_modules(model, section)
+    unsaved = {name.rpartition(".")[2] for name in selected if name not in saved}
+    if not unsaved or not unsaved <= {*FUSED_PARTS, "down_proj"}:
+        return section
+    return section.model_copy(update={"target_modules": tuple(name for name in selected if name in saved)})
 
 
 def _takes_lora(model: Any, name: str) -> bool:

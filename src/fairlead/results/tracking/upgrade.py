@@ -219,6 +219,7 @@ _LAYOUT_FACTS = {
     "adapts_no_experts": 2,
     "separates_shared_layers": 3,
     "trains_whole_given_model": 3,
+    "may_omit_mlp_layers": 6,
 }
 """The fields of `WeightLayout`, each with the last version whose checkpoints it describes."""
 _REDERIVED_SETTINGS = (

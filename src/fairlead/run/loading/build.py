@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -13,7 +13,7 @@ import torch
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
-from fairlead.config import Recipe
+from fairlead.config import AdapterSection, Recipe
 from fairlead.config.automatic import fill_pending, is_pending, replace_chosen
 from fairlead.data.columns.example import describe_example
 from fairlead.data.columns.wording import describe_columns
@@ -24,9 +24,10 @@ from fairlead.data.sources import Counts, clip
 from fairlead.data.sources.rows import Disputed
 from fairlead.errors import ConfigError
 from fairlead.images.processor import choose_image_size
-from fairlead.models.architecture import get_max_positions
+from fairlead.models.architecture import count_fused_expert_parameters, get_max_positions
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.models.lora.targets import exclude_expert_names
+from fairlead.models.loading.load import Base
+from fairlead.models.lora.targets import exclude_expert_names, omit_unsaved_mlp_layers
 from fairlead.models.precision import describe_precision_risks
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics.learning import DISPUTED_FILE
@@ -55,7 +56,7 @@ from fairlead.run.loading.own_base import keep_base
 from fairlead.run.loading.restart import adopt_remedies
 from fairlead.run.loading.roles import build_models
 from fairlead.run.loading.starting_model import check_attention, choose_device, handle_untrained_end, load_start
-from fairlead.run.loading.weight_layout import WeightLayout
+from fairlead.run.loading.weight_layout import WeightLayout, list_saved_layers
 from fairlead.run.memory.meta import copy_config, model_config
 from fairlead.run.memory.plan import Plan
 from fairlead.run.memory.show import forecast
@@ -366,6 +367,21 @@ def _must_shard(recipe: Recipe, renderer: Renderer, planner: MemoryPlanner, setu
     return any(setup.ranks.gather(plan is not None and plan.peak_bytes > plan.free))
 
 
+def _fit_to_saved_weights(adapter: AdapterSection, base: Base, setup: RunSetup) -> AdapterSection:
+    """Return the settings that select the layers which an earlier version has selected for this run or its start."""
+    if not count_fused_expert_parameters(base.model):
+        return adapter
+    if setup.layout.adapts_no_experts:
+        adapter = exclude_expert_names(base.model, adapter)
+
+    saved: Collection[str] = ()
+    if base.start is not None:
+        saved = base.start.settings.target_modules
+    elif setup.layout.may_omit_mlp_layers:
+        saved = list_saved_layers(setup.folder)
+    return omit_unsaved_mlp_layers(base.model, adapter, saved) if saved else adapter
+
+
 def _load_models(
     recipe: Recipe, setup: RunSetup, paths: FastPaths, device: torch.device, renderer: Renderer, template: str
 ) -> tuple[Models, Renderer, tuple[str, ...]]:
@@ -398,8 +414,8 @@ def _load_models(
         trained_recipe, end_notes = handle_untrained_end(recipe, base, renderer)
         if end_notes:
             renderer = build_renderer(recipe, renderer.tokenizer, template)
-    if layout.adapts_no_experts and (adapter := trained_recipe.model.adapter) is not None:
-        section = trained_recipe.model.model_copy(update={"adapter": exclude_expert_names(base.model, adapter)})
+    if (adapter := trained_recipe.model.adapter) is not None:
+        section = trained_recipe.model.model_copy(update={"adapter": _fit_to_saved_weights(adapter, base, setup)})
         trained_recipe = trained_recipe.model_copy(update={"model": section})
 
     limit = get_max_positions(base.model.config)
