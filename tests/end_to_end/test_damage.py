@@ -57,6 +57,13 @@ def start(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
+def published(start, tmp_path_factory):
+    """The same model without a record of its prompts, so that a later run can hold some of them out."""
+    folder = tmp_path_factory.mktemp("published") / "model"
+    return shutil.copytree(start / "model", folder, ignore=shutil.ignore_patterns("prompt_history*"))
+
+
+@pytest.fixture(scope="module")
 def reward_model(start):
     return train(start, start.parent, "reward").path
 
@@ -176,9 +183,13 @@ def test_the_check_does_not_depend_on_the_number_of_processes(start, tmp_path, s
 
 
 @pytest.mark.slow
-def test_a_function_is_optimised_as_written_and_a_sound_result_is_improved(start, tmp_path):
+def test_a_function_is_optimised_as_written_and_a_sound_result_is_improved(published, tmp_path):
     result = train(
-        start, tmp_path, "grpo", {"train.steps": 24, "model.adapter": None, "optim.learning_rate": 1e-3}, reward=repairs
+        published,
+        tmp_path,
+        "grpo",
+        {"train.steps": 24, "model.adapter": None, "optim.learning_rate": 1e-3},
+        reward=repairs,
     )
     assert result.summary["verdict"]["result"] == "improved" and not (result.path / "best").exists()
     assert "No damage was found in the greedy and sampled responses to" in format_run_summary(result.path)
@@ -310,7 +321,7 @@ def test_a_reward_run_of_an_earlier_version_needs_no_preferred_responses(start, 
 
 
 @pytest.mark.slow
-def test_one_token_labels_are_not_penalised_or_called_damaged(start, tmp_path):
+def test_one_token_labels_are_not_penalised_or_called_damaged(published, tmp_path):
     def label(prompt):
         chosen, rejected = (" fuse", " belt") if prompt.endswith(TOPICS[:4]) else (" belt", " fuse")
         return {"prompt": prompt, "chosen": chosen, "rejected": rejected}
@@ -318,7 +329,7 @@ def test_one_token_labels_are_not_penalised_or_called_damaged(start, tmp_path):
     labels = [label(row["prompt"]) for row in PAIRS]
     rows = [{"prompt": row["prompt"], "response": row["chosen"]} for row in labels]
     sft = train(
-        start, tmp_path, "sft", {"model.adapter": None, "optim.learning_rate": 1e-2, "train.steps": 60}, data=rows
+        published, tmp_path, "sft", {"model.adapter": None, "optim.learning_rate": 1e-2, "train.steps": 60}, data=rows
     )
     assert sft.summary["verdict"]["result"] == "improved"
     reward = train(sft.path, tmp_path, "reward", data=labels).path

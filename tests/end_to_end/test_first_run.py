@@ -165,8 +165,8 @@ def test_safeguarded_dpo_keeps_the_chosen_responses_likely_once_its_pairs_are_se
 
 
 @pytest.mark.slow
-def test_plain_dpo_slows_down_once_its_pairs_are_separated(train):
-    result = train("dpo", QUICK_SEPARATION | {"train.safeguards": False})
+def test_steered_dpo_slows_down_once_its_pairs_are_separated(train):
+    result = train("dpo", QUICK_SEPARATION | {"train.safeguards": False, "optim.kl_budget": "auto"})
     rates = read_series(result, "learning_rate")
     assert result.summary["verdict"]["after"] == 1 and rates[len(rates) // 2] < max(rates) / 10
 

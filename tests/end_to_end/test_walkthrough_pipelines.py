@@ -255,7 +255,7 @@ def test_parts_and_memory_trains_three_algorithms_with_a_reward_model_of_another
     small = {f"sizes.{size}": str(files / "policy") for size in ("small", "medium", "large")}
     small |= {"reward.path": str(files / "classifier"), "shared.data.max_length": 48}
     small |= {"shared.memory.data.max_length": 48, "stages.evaluation.num_prompts": 2}
-    small |= {"shared.ppo.rollout_size": 8, "shared.ppo.num_eval_prompts": 2, "stages.a2c.ppo.rollout_size": 4}
+    small |= {f"stages.{stage}.ppo.num_eval_prompts": 2 for stage in ("a2c", "ppo", "ptx")}
     summary = run("parts-and-memory", ["aclImdb_v1.tar.gz"], ["a2c", "ppo", "ptx"], small)
     last_rows = {
         stage: [row for row in read_rows(tmp_path / stage / "metrics.jsonl") if "loss" in row][-1]
