@@ -61,6 +61,7 @@ def test_the_examples_satisfy_both_rewards_and_no_question_is_repeated():
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
+@pytest.mark.whole_runs
 def test_a_real_chat_model_learns_the_preferred_tone_without_an_alarm(tmp_path: Path):
     out = tmp_path / "rlhf"
     assert run_rlhf(out, PAIRS)["verdict"]["result"] == "improved"
