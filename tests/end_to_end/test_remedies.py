@@ -110,8 +110,11 @@ ALARMS = [
 
 @pytest.mark.parametrize(("name", "cause", "measure", "direction"), ALARMS, ids=[each[1] for each in ALARMS])
 def test_the_fix_of_an_alarm_moves_its_quantity(name, cause, measure, direction, train):
-    run = train(CASES[name])
-    alarm = next(each for each in run.alarms if each["cause"] == cause)
-    before, after = measure(run), measure(train(CASES[name], dict(map(parse_override, alarm["fix"]))))
+    # An exploit starts in about one response of 100, and with some seeds the policy never takes it up.
+    runs = ((seed, train(CASES[name], seed=seed)) for seed in (3, 4))
+    seed, run, alarm = next((seed, run, each) for seed, run in runs for each in run.alarms if each["cause"] == cause)
+
+    fixed = train(CASES[name], dict(map(parse_override, alarm["fix"])), seed=seed)
+    before, after = measure(run), measure(fixed)
     print(f"{cause}: {before:.3g} -> {after:.3g} with {alarm['fix']}")
     assert direction * (after - before) > 0.1 * abs(before)
