@@ -265,7 +265,7 @@ def test_an_adapter_on_shared_experts_loads_in_peft_and_merges_with_short_names_
     torch.testing.assert_close(compute_plain(merged), compute_plain(plain), atol=1e-4, rtol=0)
 
 
-def test_a_run_of_version_0_5_that_left_out_the_shared_experts_resumes_and_is_continued(tmp_path, monkeypatch):
+def test_a_run_of_version_0_5_that_left_out_the_shared_experts_resumes_and_is_continued(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     inputs = {"model": save_checkpoint("glm4_moe", tmp_path / "base"), "data": PAIRS}
     with monkeypatch.context() as former, stop_after_step(1), pytest.raises(Terminated):
@@ -275,3 +275,4 @@ def test_a_run_of_version_0_5_that_left_out_the_shared_experts_resumes_and_is_co
 
     later = fairlead.train("dpo", SHORT, model=fairlead.train("sft", SHORT, **inputs).path, data=PAIRS)
     assert all("self_attn" in name for name in read_shapes(later.path / "model"))
+    assert "keeps the layers of its saved weights" in capsys.readouterr().err

@@ -415,7 +415,10 @@ def _load_models(
         if end_notes:
             renderer = build_renderer(recipe, renderer.tokenizer, template)
     if (adapter := trained_recipe.model.adapter) is not None:
-        section = trained_recipe.model.model_copy(update={"adapter": _fit_to_saved_weights(adapter, base, setup)})
+        fitted = _fit_to_saved_weights(adapter, base, setup)
+        if fitted != adapter:
+            end_notes = (*end_notes, "the adapter keeps the layers of its saved weights, which leave out MLP layers")
+        section = trained_recipe.model.model_copy(update={"adapter": fitted})
         trained_recipe = trained_recipe.model_copy(update={"model": section})
 
     limit = get_max_positions(base.model.config)
