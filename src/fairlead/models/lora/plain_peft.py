@@ -36,4 +36,6 @@ def hide_spurious_warnings() -> Iterator[None]:
         warnings.filterwarnings("ignore", "Found an incompatible version of torchao", UserWarning)
         # peft applies these patterns to fused experts, but looks for matches only among modules.
         warnings.filterwarnings("ignore", r"The following \w+_pattern keys .*gate_up_proj'\]", RuntimeWarning)
+        # A reward adapter is merged into a language model, and its score head is read separately.
+        warnings.filterwarnings("ignore", r"Found unexpected adapter keys: \['base_model\.model\.score\.weight'\]")
         yield
