@@ -53,6 +53,14 @@ def test_calls_are_parsed_back_and_malformed_ones_remain_text(markup):
         assert syntax.parse(text, TOOLS) == (text, [])
 
 
+@pytest.mark.parametrize("code", ["plain", "a < b", "print('</p></fn>')", "<![CDATA[x]]>"])
+def test_a_string_in_a_cdata_section_is_read_without_it(code):
+    value = "{{ '<![CDATA[' ~ v ~ ']]>' if v is string and '<' in v else v }}"
+    renderer = build_renderer("<fn={{ c.name }}>" + KEYS + "<p={{ k }}>" + value + "</p>{% endfor %}</fn>")
+    call = ToolCall("run_code", {"code": code, "count": 2})
+    assert find_call_syntax(renderer).parse(render(renderer, call), TOOLS)[1] == [call]
+
+
 def test_a_template_that_leaves_out_calls_has_no_syntax():
     assert find_call_syntax(build_renderer("")) is None
 

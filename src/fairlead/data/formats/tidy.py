@@ -86,8 +86,9 @@ def _tidy_cells(row: Row, known: frozenset[str], notes: Notes) -> Row:
             # Other columns reach the reward as they are. To read one, `data.columns` gives it a known name.
             parsed = _parse_cell(row, name, value)
             if parsed is not value:
-                notes[_PARSED_NOTE] += 1
                 changed[name] = value = parsed
+                if name != "tools":  # Data sets usually store the schemas as JSON text.
+                    notes[_PARSED_NOTE] += 1
         if isinstance(value, dict) and "messages" in value and value.get("tools") and not data.get("tools"):
             changed["tools"] = value["tools"]
     return row if not changed and data is row.data else replace(row, data={**data, **changed})

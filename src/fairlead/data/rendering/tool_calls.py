@@ -24,6 +24,7 @@ _KEYS = ("kettle", "lantern")
 _TEXTS = ("Quartz", "Walnut")
 _NUMBERS = (71, 82)
 _CALL_ID = "callprobe"
+_CDATA_START, _CDATA_END = "<![CDATA[", "]]>"
 _SPACE = r"\s*"
 _NAME = r"([\w.-]+)"
 _JSON = json.JSONDecoder(strict=False)
@@ -51,6 +52,8 @@ class CallSyntax:
     """The texts after the name, a key, a value and the last value, if the arguments are not JSON."""
     quote: str = ""
     """The text around a string value."""
+    has_cdata: bool = False
+    """Whether a string with markup or line breaks is written as a CDATA section of XML."""
     is_shared: bool = False
     """Whether an answer has the same opening, as in `to=user`. Only the name of a tool then begins a call."""
 
@@ -121,6 +124,10 @@ class CallSyntax:
 
     def _read_value(self, raw: str, schema: Mapping[str, Any]) -> Any:
         """Return the value of a literal. Without quotes in the markup, the tool's schema says what is a string."""
+        if self.has_cdata and raw.startswith(_CDATA_START):
+            if not raw.endswith(_CDATA_END):
+                raise ValueError("the CDATA section is not closed")
+            return raw.removeprefix(_CDATA_START).removesuffix(_CDATA_END)
         if not self.quote and "string" in str(schema.get("type")):
             return raw
         literal = raw.strip()
@@ -198,7 +205,12 @@ def _infer_syntax(render: Callable[..., str]) -> CallSyntax:
     quoted = _split_at(render(ToolCall(_NAMES[0], dict(zip(_KEYS, _TEXTS, strict=True)))), (_KEYS[0], _TEXTS[0]))[1]
     if not quoted.startswith(after_key):  # The markup also gives the type of the value, as in string="true".
         after_key = quoted = after_key.replace("false", _CALL_ID)
-    return replace(syntax, separators=(after_name, after_key, after_value, closing), quote=quoted[len(after_key) :])
+    return replace(
+        syntax,
+        separators=(after_name, after_key, after_value, closing),
+        quote=quoted[len(after_key) :],
+        has_cdata=_CDATA_START in render(ToolCall(_NAMES[0], {_KEYS[0]: "a < b\n"})),
+    )
 
 
 def _iter_objects(text: str) -> Iterator[tuple[int, int, dict[str, Any]]]:
