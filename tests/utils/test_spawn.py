@@ -2,7 +2,10 @@
 
 import subprocess
 import sys
+import threading
 from pathlib import Path
+
+from fairlead.rollout.rewards.calls import Workers
 
 SCRIPT = """
 from fairlead.rollout.rewards.calls import Workers
@@ -32,3 +35,20 @@ def test_workers_can_call_a_function_defined_in_the_main_script(tmp_path: Path) 
     guard = "if __name__ == '__main__':"
     printed = _run_script(tmp_path / "script.py", guard=guard, function="__main__:length", calls=calls)
     assert printed[-1] == "[[2, 1]]"
+
+
+def test_collected_workers_end_without_waiting_for_their_pool() -> None:
+    """The collector can run in the pool's own thread while that holds the lock, after a worker was killed."""
+    held = [Workers("statistics:fmean", 1)]
+    held[0]._pool.submit(abs, 1).result()
+    (process,) = held[0]._pool._processes.values()
+    manager = held[0]._pool._executor_manager_thread
+
+    with held[0]._pool._shutdown_lock:
+        collector = threading.Thread(target=held.clear, daemon=True)
+        collector.start()
+        collector.join(10)
+        assert not collector.is_alive()
+
+    manager.join(30)
+    assert process.exitcode == 0

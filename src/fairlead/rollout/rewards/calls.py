@@ -12,7 +12,6 @@ import os
 import signal
 import threading
 import time
-import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from concurrent.futures.process import BrokenProcessPool
@@ -160,7 +159,6 @@ class Workers:
         self._source = source
         self._call = functools.partial(_call_in_worker, source, arguments, timeout)
         self._pool = create_process_pool(number, script=source.startswith("__main__:"))
-        weakref.finalize(self, self._pool.shutdown, wait=False)
 
     def __call__(self, calls: Sequence[Mapping[str, Any]]) -> list[Any]:
         """Return the result of each call. Raises TrainingError if a process dies."""
