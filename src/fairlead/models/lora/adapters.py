@@ -323,7 +323,7 @@ def read_adapter_weights(folder: Path) -> dict[str, Tensor]:
         ) from error
 
 
-def load_saved_adapter(model: Any, folder: str | Path, **options: Any) -> Any:
+def load_saved_adapter(model: Any, folder: str | Path) -> Any:
     """Return `PeftModel.from_pretrained`, without adapters on experts for which the file has no weights.
 
     peft shortens `target_modules` to names such as `up_proj`. When it loads them again, it takes the name of a shared
@@ -338,8 +338,9 @@ def load_saved_adapter(model: Any, folder: str | Path, **options: Any) -> Any:
         if names <= dict(model.named_modules()).keys():
             config.target_modules = sorted(names)
 
+    # By default, peft reads the file onto an accelerator, even if the model is on another device.
     with hide_spurious_warnings():
-        return PeftModel.from_pretrained(model, folder, config=config, **options)
+        return PeftModel.from_pretrained(model, folder, config=config, torch_device="cpu")
 
 
 def is_for_text_model(folder: Path, config: Any) -> bool:

@@ -67,7 +67,7 @@ def _write_copy(source: MergeSource, folder: Path, target: ShardTarget, options:
 def _compare_with_peft(source: MergeSource, folder: Path, target: ShardTarget, options: dict[str, Any]) -> None:
     """Raise MismatchError unless the copy agrees with the unmerged adapter. Both pass through the device in layers."""
     merged, adapted = (read_mapped(str(path), torch.float32, **options) for path in (folder, source.base))
-    load_saved_adapter(adapted, source.folder, torch_device="cpu")
+    load_saved_adapter(adapted, source.folder)
 
     tokenizer = load_tokenizer(str(folder))
     outputs: list[torch.Tensor] = []

@@ -48,6 +48,6 @@ def write_with_peft(
 
 def _require_loaded(model: Any, source: MergeSource) -> None:
     """Check that every tensor was loaded. peft ignores those that fit no module, even for the wrong base model."""
-    result = model.load_adapter(source.folder, model.active_adapter)
+    result = model.load_adapter(source.folder, model.active_adapter, torch_device="cpu")
     if mismatched := [*result.unexpected_keys, *result.missing_keys]:
         raise ModelError(f"the adapter {source.folder} does not match {source.base_name}: {mismatched[0]}")

@@ -320,7 +320,7 @@ def _add_run_adapter(
     with TemporaryDirectory() as folder, hide_spurious_warnings():
         warnings.filterwarnings("ignore", module=r"peft\.")  # The run has reported on this adapter already.
         save_adapter(models.network, models.main, Path(folder), score=score)
-        model = PeftModel.from_pretrained(base, folder, name, is_trainable=True)
+        model = PeftModel.from_pretrained(base, folder, name, is_trainable=True, torch_device="cpu")
     if wrapper is None:
         return model
     wrapper.__class__ = type(model)
