@@ -26,6 +26,9 @@ def install():
         sys.modules[name] = ModuleType(name)
         sys.modules[name].__spec__ = importlib.machinery.ModuleSpec(name, None)
 
+    # Recent versions of transformers check the device themselves. Without that check, the stand-ins test Fairlead's.
+    getattr(hub_kernels, "_PACKAGE_SUPPORTED_DEVICES", {}).clear()
+
     resolve = hub_kernels.resolve_internal_import
 
     def find_kernel(module, path):

@@ -1,7 +1,7 @@
 """Keeps the kernels of optional packages, such as flash-linear-attention, away from tensors that are not on a GPU.
 
-Once such a package is installed, transformers calls it on every device. Its kernels refuse tensors in host memory, and
-they would be launched with the null pointers of the meta tensors on which a run is planned.
+Once such a package is installed, older versions of transformers call it on every device. Its kernels refuse tensors in
+host memory, and they would be launched with the null pointers of the meta tensors on which a run is planned.
 """
 
 from __future__ import annotations
