@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fairlead.ops.masked import masked_sum, sequence_sums, whiten
+from fairlead.ops.masked import masked_sum, select_rows, sequence_sums, whiten
 
 MASK = torch.tensor([[True, True, False], [False, True, False]])
 
@@ -76,3 +76,21 @@ def test_sequence_sums_group_tokens_by_id_regardless_of_position() -> None:
     mask = torch.tensor([[True, True, True, False], [True, False, True, False]])
     sums: Tensor = sequence_sums(values, mask, ids, 4)
     assert sums.tolist() == [20.0, 3.0, 0.0, 64.0]
+
+
+def test_the_gradient_of_repeated_rows_is_the_same_on_several_threads() -> None:
+    generator = torch.Generator().manual_seed(0)
+    values = torch.randn(20, 576, generator=generator, requires_grad=True)
+    indices = torch.randint(20, (400,), generator=generator)
+    upstream = torch.randn(400, 576, generator=generator)
+    assert torch.equal(select_rows(values, indices), values[indices])
+
+    threads = torch.get_num_threads()
+    try:
+        torch.set_num_threads(1)
+        (expected,) = torch.autograd.grad(values[indices], values, upstream)
+        torch.set_num_threads(4)
+        for _ in range(10):
+            assert torch.equal(torch.autograd.grad(select_rows(values, indices), values, upstream)[0], expected)
+    finally:
+        torch.set_num_threads(threads)

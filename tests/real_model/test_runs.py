@@ -34,6 +34,7 @@ DEMONSTRATIONS = [{"prompt": row["prompt"], "response": row["chosen"]} for row i
 PROMPTS = [{"prompt": row["prompt"]} for row in ROWS]
 SETTINGS: dict[str, Any] = {
     "threads": 1,
+    "model.matmul_precision": "highest",  # Some processors would round to bfloat16, and transformers does not.
     "model.adapter": {"rank": 4, "alpha": 8},
     "data.max_length": 128,
     "optim.learning_rate": 1e-3,
@@ -208,7 +209,7 @@ def test_raft_marks_finished_responses_and_rewards_see_them_without_the_end_toke
 def test_a_resumed_run_ends_with_the_same_bytes_as_an_uninterrupted_one(chat_model, tmp_path):
     """Tiny models have no weight that is large enough for oneDNN."""
     options = {"grpo__max_new_tokens": 12, "grpo__num_samples": 5, "grpo__rollout_size": 4}
-    options |= {"train__steps": 3, "train__save_every": 1, "threads": 2}
+    options |= {"train__steps": 3, "train__save_every": 1, "threads": 2, "model__matmul_precision": "medium"}
     watched = [tmp_path / "stopped/grpo/checkpoints"]
 
     def length(outputs, **_):

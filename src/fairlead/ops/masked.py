@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 
 def masked_sum(values: Tensor, mask: Tensor) -> Tensor:
     """Return the scalar sum of ``values`` where ``mask`` is true. NaNs outside the mask are ignored."""
     return torch.where(mask, values, 0.0).sum()
+
+
+def select_rows(values: Tensor, indices: Tensor) -> Tensor:
+    """Return the rows of ``values`` [N, D] at ``indices``, with a reproducible gradient even if they repeat.
+
+    Indexing adds the gradients of a repeated row in an arbitrary order on several CPU threads, and `index_select`
+    does so on CUDA.
+    """
+    return F.embedding(indices, values)
 
 
 def sequence_sums(values: Tensor, mask: Tensor, sequence_ids: Tensor, num_sequences: int) -> Tensor:

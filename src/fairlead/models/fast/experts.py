@@ -18,6 +18,7 @@ from torch.nn import functional as F
 
 from fairlead.models.fast.fast_paths import FastPaths, MismatchError, require_close
 from fairlead.models.precision import get_compute_dtype
+from fairlead.ops.masked import select_rows
 from fairlead.utils import devices
 
 PATH = "routed_experts"
@@ -118,7 +119,7 @@ def _forward(module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weig
         return output + getattr(experts, f"{name}_bias")[routing.experts] if experts.has_bias else output
 
     with torch.autocast(device.type, enabled=False):  # `project` has chosen the dtype.
-        rows = hidden_states[routing.tokens]
+        rows = select_rows(hidden_states, routing.tokens)
         if experts.has_gate:
             rows = experts._apply_gate(project("gate_up_proj", rows))
         else:

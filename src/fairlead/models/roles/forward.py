@@ -27,6 +27,7 @@ from fairlead.models.roles.networks import RoleNetworks
 from fairlead.models.token_outputs import compute_from_hidden, compute_from_logits, compute_kl
 from fairlead.ops.divergence import map_logits
 from fairlead.ops.logprobs import Readout, full_kl
+from fairlead.ops.masked import select_rows
 from fairlead.types import DistillationBatch, Outputs, TokenBatch
 from fairlead.utils import devices
 
@@ -54,8 +55,9 @@ class _States:
 
     def select(self, rows: Tensor, columns: Tensor) -> _States:
         """Return the hidden states [N, H] and logits [N, V] at N positions."""
-        logits = None if self.logits is None else self.logits[rows, columns]
-        return _States(self.hidden[rows, columns], logits)
+        positions = rows * self.hidden.shape[1] + columns
+        logits = None if self.logits is None else select_rows(self.logits.flatten(0, 1), positions)
+        return _States(select_rows(self.hidden.flatten(0, 1), positions), logits)
 
 
 class Models(RoleNetworks):
@@ -114,7 +116,7 @@ class Models(RoleNetworks):
             for name, values in fields.items():
                 outputs[name] = _scatter(values, batch, rows, columns)
         if "scores" in needs:
-            last_hidden = states.hidden.flatten(0, 1)[batch.sequence_ends]
+            last_hidden = select_rows(states.hidden.flatten(0, 1), batch.sequence_ends)
             outputs |= self._name_scores(self.heads["reward"](last_hidden))
         return Outputs(**outputs)
 
