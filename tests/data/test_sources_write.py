@@ -5,6 +5,7 @@ import json
 import os
 import resource
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -142,20 +143,24 @@ def test_values_that_parquet_cannot_store_leave_the_old_file(tmp_path: Path, val
     assert path.read_bytes() == b"old"
 
 
-@pytest.fixture
-def file_size_limit() -> Iterator[None]:
-    """Limit files to 10 kB, so that a write fails partway through, as it would on a full disk."""
+@contextmanager
+def limit_file_size() -> Iterator[None]:
+    """Limit files to 10 kB, so that a write fails partway through, as it would on a full disk.
+
+    In a fixture, the limit would also apply to pytest's own output, if that goes to a file.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (10_000, hard))
-    yield
-    resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-@pytest.mark.usefixtures("file_size_limit")
 @pytest.mark.parametrize("write", [write_jsonl, write_parquet])
 def test_a_write_that_fails_half_way_leaves_the_old_file(tmp_path: Path, write: Any) -> None:
     path = write_file(tmp_path / "a", b"old")
-    with pytest.raises(DataError, match="a cannot be written: File too large"):
+    with pytest.raises(DataError, match="a cannot be written: File too large"), limit_file_size():
         write(path, ({"a": os.urandom(500).hex()} for _ in range(10_000)))
     assert [entry.name for entry in tmp_path.iterdir()] == ["a"]
     assert path.read_bytes() == b"old"
