@@ -61,7 +61,7 @@ def test_the_three_entry_points_give_a_job_the_same_plan(tmp_path, is_4bit):
 
 @pytest.mark.parametrize(
     ("num_gpus", "prefix", "memory", "limit"),
-    [(2, "", T4.gpu, ":"), (3, "CUDA_VISIBLE_DEVICES=0,1 ", 15.1 * GB, ", with rows of up to 1,920 tokens")],
+    [(2, "", T4.gpu, ":"), (3, "CUDA_VISIBLE_DEVICES=0,1 ", 14.9 * GB, ", with rows of up to 1,920 tokens")],
 )
 @pytest.mark.slow
 def test_a_job_that_needs_the_idle_gpus_prints_the_command_for_them(

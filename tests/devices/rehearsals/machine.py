@@ -46,6 +46,7 @@ def imitate(machine, patch):
     load_weights = adapters._load_weights
 
     def load_shrunken(cls, path, *args, config=None, **options):
+        options["use_kernels"] = False  # The Hub's kernels refuse the simulated device.
         loaded = from_pretrained(cls, Path(path, "shrunken"), *args, **options)
         model = loaded[0] if isinstance(loaded, tuple) else loaded
         model.name_or_path = model.config.name_or_path = str(path)
