@@ -276,3 +276,26 @@ def test_a_run_of_version_0_5_that_left_out_the_shared_experts_resumes_and_is_co
     later = fairlead.train("dpo", SHORT, model=fairlead.train("sft", SHORT, **inputs).path, data=PAIRS)
     assert all("self_attn" in name for name in read_shapes(later.path / "model"))
     assert "keeps the layers of its saved weights" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("targets", [SEVEN, ["q_proj", "down_proj"], ["gate_proj", "up_proj"]], ids="+".join)
+def test_a_run_of_version_0_5_whose_targets_named_the_routed_experts_keeps_them(tmp_path, monkeypatch, targets):
+    monkeypatch.chdir(tmp_path)
+    inputs = {"model": save_checkpoint("glm4_moe", tmp_path / "base"), "data": PAIRS}
+    settings = SHORT | {"model.adapter.target_modules": targets}
+    with monkeypatch.context() as former:
+        former.setattr("fairlead.models.lora.targets._keep_loadable", keep_attention)
+        whole = fairlead.train("sft", settings | {"run.name": "whole"}, **inputs)
+        with stop_after_step(1), pytest.raises(Terminated):
+            fairlead.train("sft", settings, **inputs)
+    store_as_version(tmp_path / "runs/sft", 6)
+
+    resumed = fairlead.train("sft", settings, **inputs)
+    expected = load_file(whole.path / "model/adapter_model.safetensors")
+    assert any(".mlp.experts." in name for name in expected)
+    torch.testing.assert_close(load_file(resumed.path / "model/adapter_model.safetensors"), expected, atol=0, rtol=0)
+
+    for algorithm, given in (("dpo", settings), ("orpo", SHORT)):
+        later = fairlead.train(algorithm, given, model=resumed.path, data=PAIRS)
+        assert read_shapes(later.path / "model") == read_shapes(whole.path / "model")

@@ -185,13 +185,18 @@ def omit_unsaved_mlp_layers(model: Any, section: AdapterSection, saved: Collecti
     """Return settings that adapt only the ``saved`` layers, if all others are named like the layers of an expert.
 
     Before version 0.22, peft could not load an adapter on those layers of a mixture of experts. The same settings
-    therefore selected fewer layers when the weights were saved.
+    therefore selected fewer layers when the weights were saved, and such a name referred to the routed experts instead.
     """
     selected = find_target_modules(model, section)
     unsaved = {name.rpartition(".")[2] for name in selected if name not in saved}
     if not unsaved or not unsaved <= {*FUSED_PARTS, "down_proj"}:
         return section
-    return section.model_copy(update={"target_modules": tuple(name for name in selected if name in saved)})
+
+    names = () if isinstance(section.target_modules, str) else section.target_modules
+    named = [part for part in _list_expert_names(model) if any(_matches(part, name) for name in names)]
+    experts = [part for part in named if any(name.startswith(part.rpartition(".")[0]) for name in saved)]
+    layers = [name for name in selected if name in saved]
+    return section.model_copy(update={"target_modules": (*layers, *experts)})
 
 
 def _takes_lora(model: Any, name: str) -> bool:

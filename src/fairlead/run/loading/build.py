@@ -376,7 +376,7 @@ def _fit_to_saved_weights(adapter: AdapterSection, base: Base, setup: RunSetup) 
 
     saved: Collection[str] = ()
     if base.start is not None:
-        saved = base.start.settings.target_modules
+        saved = (*base.start.settings.target_modules, *base.start.settings.target_parameters)
     elif setup.layout.may_omit_mlp_layers:
         saved = list_saved_layers(setup.folder)
     return omit_unsaved_mlp_layers(base.model, adapter, saved) if saved else adapter
