@@ -128,6 +128,14 @@ def test_align_estimates_its_later_stages_in_the_first_one_and_names_cheaper_cho
         ).plan
 
 
+def test_the_parts_of_an_estimate_add_up_to_its_total(read_estimate, monkeypatch):
+    monkeypatch.setattr(show, "format_roughly", lambda seconds: f"{seconds} s")
+    first_line = read_estimate(fairlead.align).splitlines()[0]
+    total, *parts = map(float, re.findall(r"([\d.]+) s\b", first_line))
+    assert "the final check" in first_line
+    assert sum(parts) == pytest.approx(total)
+
+
 def test_the_shorter_run_of_a_hint_is_estimated_at_the_time_that_the_hint_gave(read_estimate):
     text = read_estimate(fairlead.train, "dpo", ["train.steps=2000"])
     assert re.search(r"\(before step 1 .*, 2,000 steps .*, evaluations .*, the check .*\)", text)
@@ -141,7 +149,7 @@ def test_the_shorter_run_of_a_hint_is_estimated_at_the_time_that_the_hint_gave(r
 @pytest.mark.parametrize(
     ("settings", "options", "ending"),
     [
-        ({}, {}, r"\(sft \d+ min, dpo \d+ min\)"),
+        ({}, {}, r"\(sft \d+ min, dpo \d+ min, the final check \d+ min\)"),
         ({"method": "ppo", "ppo.data.path": "other.jsonl"}, {}, r"\), plus the stage ppo"),
         ({}, {"reward": "tests.end_to_end.test_advice:is_kind"}, r"\), plus the time that your reward takes"),
     ],

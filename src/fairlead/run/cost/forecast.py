@@ -80,11 +80,13 @@ class Forecast:
 
     @property
     def total(self) -> float:
-        durations = [self.estimate(each) for each in self.workloads]
-        seconds = sum(each.total for each in durations)
-        if sum(each.is_policy for each in self.workloads) > 1:  # The last model is also compared with the first.
-            seconds += durations[-1].check
-        return seconds
+        return sum(self.estimate(each).total for each in self.workloads) + self.final_check
+
+    @property
+    def final_check(self) -> float:
+        """The seconds in which the last of several policies is compared with the first model."""
+        num_policies = sum(each.is_policy for each in self.workloads)
+        return self.estimate(self.workloads[-1]).check if num_policies > 1 else 0.0
 
 
 def forecast_run(stage: RunContext, requested: Recipe, later_stages: Sequence[LaterStage]) -> Forecast | None:

@@ -94,6 +94,7 @@ def describe_forecast(forecast: Forecast, caller: Caller, finished_steps: int | 
     if len(forecast.workloads) > 1:
         parts = {each.name: forecast.estimate(each).total for each in forecast.workloads}
         parts[forecast.workloads[0].name] = left.total
+        parts["the final check"] = forecast.final_check
     details = ", ".join(f"{name} {format_roughly(seconds)}" for name, seconds in parts.items() if seconds)
     lines = [f"{title}: about {format_roughly(total)} ({details}){ending}"]
     if total >= LONG_SECONDS and finished_steps is None:
