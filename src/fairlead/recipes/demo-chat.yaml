@@ -37,5 +37,5 @@ stages:
     scores: {short: "${short}", right: "${right}"}
     num_prompts: 64
     max_new_tokens: 64
-    temperature: 0.5
+    temperature: 0  # The luck of one sample per question would outweigh a change in the keywords.
   report: {report: [sft, grpo]}
