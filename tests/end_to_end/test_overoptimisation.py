@@ -167,6 +167,15 @@ def test_the_kept_model_works_in_every_command(run, tmp_path, monkeypatch, capsy
 
 
 @pytest.mark.slow
+def test_the_kept_model_is_compared_with_its_start_if_the_run_is_named_after_that(base, tmp_path, monkeypatch):
+    monkeypatch.chdir(base.parent)
+    best = fairlead.salvage(train(base, tmp_path, {"model.path": base.name, "run.name": base.name}))
+    messages = []
+    fairlead.evaluate(best, reference="beginning", max_new_tokens=4, say=messages.append)
+    assert f"compared with {base}, the model that training started from" in messages
+
+
+@pytest.mark.slow
 def test_a_fork_continues_from_the_peak_or_inherits_it(run, tmp_path, peak_weights):
     location = f"run.directory={tmp_path}"
     assert read_weights(fork(run.path, ["at=2", location]).path) == read_weights(run.path)
