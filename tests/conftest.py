@@ -86,3 +86,21 @@ def _restore_whole_runs(request, _shorten_runs):
     yield
     if is_exception:
         _patch_runs(_shorten_runs)
+
+
+@pytest.fixture
+def traced_graphs(monkeypatch):
+    """Let `torch.compile` trace its graphs, but run them without generating code, which takes much longer."""
+    import torch
+
+    from fairlead.ops.compilation import compile_function
+
+    def forget_graphs():
+        compile_function.cache_clear()
+        torch.compiler.reset()
+
+    trace = functools.partial(torch.compile, backend="aot_eager")
+    monkeypatch.setattr(torch, "compile", lambda function, options, **kwargs: trace(function, **kwargs))
+    forget_graphs()
+    yield
+    forget_graphs()

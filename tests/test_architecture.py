@@ -296,3 +296,23 @@ def test_no_test_file_is_imported_by_another_file():
         if not module.endswith(path.stem)  # A script for a child process may import its own file.
     ]
     assert imports == []
+
+
+def find_in_source(pattern: str) -> set[str]:
+    return {path.relative_to(PACKAGE).as_posix() for path in MODULES if re.search(pattern, path.read_text("utf-8"))}
+
+
+def test_only_one_module_replaces_forward_methods() -> None:
+    assert find_in_source(r'\.forward = |del \w+\.forward|\["forward"\]|, "forward", (partial|lambda)') == {
+        "models/patches.py"
+    }
+
+
+def test_only_one_module_compares_device_types() -> None:
+    assert find_in_source(r'device\.type (==|!=|in|not in) ["(A-Z]') == {"utils/devices.py"}
+
+
+def test_the_source_has_only_the_syntax_of_python_3_12() -> None:
+    """GPU images still have that version."""
+    for path in MODULES:
+        ast.parse(path.read_text("utf-8"), feature_version=(3, 12))

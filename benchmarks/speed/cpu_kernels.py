@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from benchmarks.common import results_file
 
+from fairlead.models import patches
 from fairlead.models.fast import kernels
 from fairlead.models.lm_head import head_logprobs
 
@@ -43,8 +44,8 @@ def copy_with_kernels(plain: Any, kinds: list[str]) -> Any:
     fast = copy.deepcopy(plain)
     kernels.patch(fast, kernels.CPU_KERNELS)
     for module in fast.modules():
-        if "forward" in vars(module) and not any(type(module).__name__.endswith(KINDS[kind]) for kind in kinds):
-            del module.__dict__["forward"]
+        if not any(type(module).__name__.endswith(KINDS[kind]) for kind in kinds):
+            patches.discard(module, patches.Patch.KERNEL)
     return fast
 
 

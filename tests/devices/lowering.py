@@ -135,7 +135,7 @@ def compile_shape(dtype, heads, key_heads, width, window, has_sinks=False):
         ]
         if has_sinks:
             states.append(torch.zeros(heads, dtype=dtype))
-        lower(functools.partial(attention_check.run_kernel, variant, forest, options, 0.0), states, with_backward=False)
+        lower(functools.partial(attention_check.run_kernel, variant, forest, options), states, with_backward=False)
     return f"blocks of {options['BLOCK_M']}" if options else "default blocks"
 
 

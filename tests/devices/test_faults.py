@@ -51,7 +51,7 @@ def build_kernel(fault):
         output = F.scaled_dot_product_attention(
             query, key, value, None if fault == "output" else mask, scale=scale, enable_gqa=True
         )
-        is_training = output.requires_grad and length != CHECK_LENGTH
+        is_training = output.requires_grad and length < CHECK_LENGTH
         calls.append(is_training)
         if fault == "compiler" or (fault == "new shape" and sum(calls) > 1):
             fail()
@@ -74,9 +74,10 @@ def build_kernel(fault):
 def test_compiled_attention_is_used_only_while_it_works(fault, base, expected_run, tmp_path, monkeypatch, capsys):
     kernel = build_kernel(fault)
     monkeypatch.setattr(devices, "has_cuda_kernels", lambda device: device == CPU)
+    monkeypatch.setattr(devices, "estimate_bandwidth", lambda _: 1e12)
     monkeypatch.setattr(gpu_attention, "_compiled", lambda: kernel)
     run, falls_back = train("sft", base, tmp_path / "sft", SGD).path, fault not in (None, "large blocks")
-    assert list(read_fallbacks(run)) == ["compiled_attention"] * falls_back
+    assert list(read_fallbacks(run)) == [*["compiled_attention"] * falls_back, "compiled_layers"]
     assert "compiled_attention" in json.loads((run / "manifest.json").read_text())["fast_paths"]
     assert capsys.readouterr().err.count("attention uses SDPA") == falls_back
     assert_same_weights(run, expected_run)

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from fairlead.models.backend import Backend
 from fairlead.models.fast.checks import PATHS, install_fast_paths
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.quantize import prepare_quantised
@@ -21,7 +22,7 @@ def test_attention_scores_beyond_the_range_of_float16_keep_the_fast_paths():
             layer.weight[channel], layer.bias[channel] = 0, 300
     model.half().set_attn_implementation("eager")
     assert not model(torch.tensor([[3, 4, 5]])).logits.isfinite().all()
-    install_fast_paths(model, paths, CPU, way="auto", kernel="auto")
+    install_fast_paths(model, paths, Backend(CPU, model.dtype))
     assert [name for name in PATHS if not paths.allows(name)] == []
 
 
@@ -38,9 +39,9 @@ def test_float32_output_is_probed_for_each_dtype(monkeypatch, dtype, is_supporte
 
 
 def test_the_casts_of_a_quantised_model_allow_cuda_graphs_and_other_hooks_do_not(monkeypatch):
-    monkeypatch.setattr(cuda_graphs, "has_streams", lambda device: True)
+    monkeypatch.setattr(Backend, "captures_graphs", True)
     model = build_tiny_base(dtype=torch.bfloat16).model
     prepare_quantised(model)
-    assert model.model.norm._forward_pre_hooks and cuda_graphs.can_capture(model, CPU)
+    assert model.model.norm._forward_pre_hooks and cuda_graphs.can_capture(model, Backend(CPU, model.dtype))
     model.register_forward_pre_hook(lambda *_: None)
-    assert not cuda_graphs.can_capture(model, CPU)
+    assert not cuda_graphs.can_capture(model, Backend(CPU, model.dtype))

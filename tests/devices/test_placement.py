@@ -139,11 +139,7 @@ def test_attention_masks_are_on_the_same_device_as_the_batch() -> None:
             zero = torch.zeros((), dtype=torch.long, device=FAKE_DEVICE)
             visible = block_mask.mask_mod(zero, zero, index[:, None], index[None])
             assert bool((visible == forest.dense(window)[0, 0]).all())
-        assert (
-            forest.shared
-            and isinstance(forest.varlen.queries, FakeDeviceTensor)
-            and isinstance(forest.varlen.key_ends, FakeDeviceTensor)
-        )
+        assert all(isinstance(tensor, FakeDeviceTensor) for tensor in forest.varlen.tensors)
 
 
 def test_cuda_resolves_to_the_gpu_of_the_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:

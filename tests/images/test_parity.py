@@ -103,7 +103,7 @@ def test_bidirectional_attention_within_an_image_is_found_in_the_mask(get_model)
 
 def test_the_layout_for_gpus_continues_at_the_position_after_an_image(get_model, monkeypatch):
     policy, prompts, _ = load(get_model("qwen3_vl"))
-    monkeypatch.setattr("fairlead.rollout.engines.slot_decoder.STEPS", {"cpu": 16})
+    monkeypatch.setattr("fairlead.models.backend.Backend.key_multiple", 16)
     sampler = NativeSampler(policy.models, policy.renderer, rows=3)
     for rollout in sampler.generate(prompts, sampling=Sampling(5, shortest_limit=2), key=(0,)):
         trained = compute_logprobs(policy.models, [rollout.prompt_ids], [rollout.response_ids])

@@ -13,6 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.errors import ConfigError, ModelError
+from fairlead.models.backend import Backend
 from fairlead.models.loading.load import Base, prepare
 from fairlead.models.lora.adapters import StartAdapter, find_target_modules
 from fairlead.models.roles import Models
@@ -83,7 +84,11 @@ def test_opt_1_3b_has_the_published_lora_parameter_count_plus_a_value_head() -> 
         config = OPTConfig(hidden_size=2048, num_hidden_layers=24, ffn_dim=8192, num_attention_heads=32)
         model = AutoModelForCausalLM.from_config(config)
         section = AdapterSection(rank=8, target_modules="attention", last_n_layers=2)
-        models = Models(Base(model, None, None, True), ("policy", "reference", "value"), adapter=section)
+        models = Models(
+            Base(model, None, None, True, Backend(model.device, model.dtype)),
+            ("policy", "reference", "value"),
+            adapter=section,
+        )
     counts = models.parameter_counts()
     assert counts["heads"] == {"value": 2049}
     assert counts["trainable"] - 2049 == 262_144
@@ -239,7 +244,7 @@ def test_an_adapter_for_a_different_base_is_detected_by_hash_and_by_shape(tmp_pa
     with pytest.raises(
         ModelError, match=r"different base model: .* is \(4, 176\) in the file and \(4, 88\) in the model"
     ):
-        Models(Base(other.model, other.tokenizer, None, True, start=start), ("policy",), adapter=section)
+        Models(Base(other.model, other.tokenizer, None, True, other.backend, start=start), ("policy",), adapter=section)
 
 
 def test_an_adapter_that_cannot_be_continued_raises_and_suggests_merging(tmp_path: Path) -> None:

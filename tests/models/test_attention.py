@@ -13,7 +13,7 @@ from fairlead.config import ModelSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.fast import attention, gpu_attention
+from fairlead.models.fast import gpu_attention
 from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask
 from fairlead.models.loading.load import load_base
@@ -21,7 +21,7 @@ from fairlead.models.roles import Models
 from fairlead.ops.attention import build_prompt_mask, decode
 from fairlead.types import TokenBatch
 from tests.families import build_plain_model, build_prepared_base
-from tests.tiny import CPU, TREES, build_tiny_tokenizer, separate_responses
+from tests.tiny import CPU, TREES, build_tiny_tokenizer
 
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 VARIANTS = [(None, None, 2), (4, None, 1), (None, 0.5, 2), (4, 0.5, 2)]
@@ -176,7 +176,7 @@ def test_listed_blocks_cover_every_visible_pair_and_full_blocks_contain_no_maske
 
 @pytest.mark.parametrize("window", [None, 4])
 def test_varlen_sequences_match_the_reference(window: int | None) -> None:
-    """As in flash-attn, the last query is aligned with the last key, and the window is counted along the keys."""
+    """The last query is aligned with the last key, and the window is counted along the keys."""
     for batch in _create_batches():
         rows, width = batch.input_ids.shape
         states = _create_qkv(width, 1, rows)
@@ -184,7 +184,7 @@ def test_varlen_sequences_match_the_reference(window: int | None) -> None:
         plan = Forest.of(batch).varlen
         out = torch.zeros_like(q)
         for i in range(len(plan.query_ends) - 1):
-            queries = plan.queries[plan.query_ends[i] : plan.query_ends[i + 1]]
+            queries = torch.arange(plan.query_ends[i], plan.query_ends[i + 1])
             keys = plan.keys[plan.key_ends[i] : plan.key_ends[i + 1]]
             key_positions = torch.arange(len(keys))
             query_positions = key_positions[-len(queries) :]
@@ -199,13 +199,7 @@ def test_varlen_sequences_match_the_reference(window: int | None) -> None:
         ).flatten(0, 1)
         real = (batch.subtree_end > 0).flatten()
         torch.testing.assert_close(out[real], expected[real])
-        assert plan.longest == (max(plan.query_ends.diff()), max(plan.key_ends.diff()))
-
-
-def test_a_forest_reports_whether_a_prompt_is_shared() -> None:
-    assert Forest.of(token_batch(TREES, packed=True, pad_id=0)).shared
-    assert not Forest.of(token_batch(separate_responses(TREES), packed=False, pad_id=0)).shared
-    assert not Forest.of(token_batch([TREES[2]] * 3, packed=True, pad_id=0)).shared
+        assert plan.longest == max(plan.key_ends.diff())
 
 
 @pytest.mark.parametrize("backend", ["sdpa", "eager"])
@@ -225,13 +219,6 @@ def test_an_explicit_backend_gives_the_same_logprobs_as_the_default(backend: str
 def test_a_backend_that_the_device_does_not_support_raises_with_the_reason(backend: str, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
         build_prepared_base("llama", way=backend)
-
-
-def test_flash_raises_if_flash_attn_is_not_installed() -> None:
-    if attention.has_flash():
-        pytest.skip("flash-attn is installed")
-    with pytest.raises(ConfigError, match="flash-attn 2 is not installed"):
-        attention.require_device("flash", torch.device("cuda"))
 
 
 def test_a_family_with_only_its_own_attention_refuses_other_backends(tmp_path) -> None:
@@ -255,8 +242,6 @@ def test_a_dense_mask_of_a_long_row_is_refused() -> None:
 def test_fused_attention_on_a_gpu_matches_the_reference_outputs_and_gradients(
     backend: str, window: int | None, softcap: float | None, groups: int
 ) -> None:
-    if backend == "flash" and not attention.has_flash():
-        pytest.skip("needs flash-attn")
     dtype = torch.float32 if backend == "flex" else torch.bfloat16
     batch = token_batch(TREES * 6, packed=True, pad_id=0)
     visible = _build_visibility_mask(batch, window).cuda()

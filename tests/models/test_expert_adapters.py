@@ -14,11 +14,13 @@ from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ConfigError, ModelError, Terminated
+from fairlead.models import patches
 from fairlead.models.fast import experts
 from fairlead.models.loading.load import load_base, load_tokenizer
 from fairlead.models.lora.adapters import read_adapter_settings
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.lora.targets import find_target_parameters
+from fairlead.models.patches import Patch
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.trl import DPOConfig, DPOTrainer
@@ -145,7 +147,7 @@ def test_an_older_gpu_decodes_without_a_grouped_matmul_or_a_copy_of_the_experts(
         actual = list(map(block, inputs))
     assert not operations.names & {"_grouped_mm", "_local_scalar_dense", "nonzero"}
     assert not operations.shapes & {weight.shape for weight in block.parameters() if weight.ndim == 3}
-    experts.uninstall(models)
+    patches.remove(models, Patch.EXPERTS)
     torch.testing.assert_close(actual, list(map(block, inputs)))
 
 
@@ -160,7 +162,7 @@ def test_a_small_update_survives_in_bfloat16(tmp_path):
         layer = build_models(path, dtype, target_parameters="experts").causal.model.layers[0].mlp.experts
         layer.requires_grad_(False)
         if is_plain:
-            experts.uninstall(layer)
+            patches.remove(layer, Patch.EXPERTS)
         inputs = (states.to(getattr(torch, dtype)), choices, shares)
         before = layer(*inputs).float()
         torch.manual_seed(1)

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.errors import ConfigError
 from fairlead.models.fast import attention, gpu_attention
 from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.fast_paths import FastPaths
-from tests.operations import Operations
+from tests.devices.cuda_stand_ins import register_varlen_kernels
 from tests.tiny import TREES, build_tiny_base
 
 GPU = torch.device("cuda")
@@ -28,7 +25,6 @@ GPU = torch.device("cuda")
 def _clear_caches() -> Iterator[None]:
     """Clear the cached results of probing for kernels."""
     yield
-    gpu_attention.load_flash_function.cache_clear()
     gpu_attention.find_kernel_options.cache_clear()
 
 
@@ -42,67 +38,42 @@ def _choose_backend(backend: str = "auto", width: int = 64, trees: list[Tree] = 
     return attention._choose_backend(Forest.of(token_batch(trees, packed=True, pad_id=0), backend), value, 0.0)
 
 
-# --- flash-attn ---
+# --- flash attention ---
 
 
-def _install_fake_flash_attn(monkeypatch: pytest.MonkeyPatch, **functions: Any) -> None:
-    """Install a fake flash_attn package with the given attributes."""
-    package = ModuleType("flash_attn")
-    vars(package).update(functions)
-    monkeypatch.setitem(sys.modules, "flash_attn", package)
-    gpu_attention.load_flash_function.cache_clear()
+@pytest.mark.parametrize(
+    ("width", "options", "expected"),
+    [
+        (64, {}, "flash"),
+        (64, {"softcap": 30.0}, "flex"),
+        (64, {"has_sinks": True}, "flex"),
+        (512, {}, "flex"),
+        (64, {"dropout": 0.1}, "sdpa"),
+    ],
+)
+@pytest.mark.parametrize("way", ["auto", "flash"])
+def test_flash_attention_is_chosen_wherever_it_can_compute_the_layer(way, width, options, expected) -> None:
+    value: Any = SimpleNamespace(device=GPU, dtype=torch.bfloat16, shape=(1, 2, 8, width))
+    forest = Forest.of(token_batch(TREES, packed=True, pad_id=0), way)
+    assert attention._choose_backend(forest, value, **{"dropout": 0.0} | options) == expected
 
 
-def test_flash_attn_4_is_not_mistaken_for_flash_attn_2(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Version 4 has the same package name, but its functions are in flash_attn.cute."""
-    _install_fake_flash_attn(monkeypatch, cute=SimpleNamespace(flash_attn_varlen_func=None))
-    assert _choose_backend(trees=UNSHARED_TREES) == "flex"
-    with pytest.raises(ConfigError, match="flash-attn 2 is not installed"):
-        attention.require_device("flash", GPU)
-    _install_fake_flash_attn(monkeypatch, flash_attn_varlen_func=_compute_varlen_attention)
-    assert _choose_backend(trees=UNSHARED_TREES) == "flash" and _choose_backend() == "flex"
-    attention.require_device("flash", GPU)
-
-
-def _compute_varlen_attention(
-    q: Tensor, k: Tensor, v: Tensor, q_ends: Tensor, k_ends: Tensor, longest_q: int, longest_k: int, **kwargs: Any
-) -> Tensor:
-    """Compute the result of flash-attn 2, one sequence at a time."""
-    assert kwargs["causal"] and q_ends.dtype == k_ends.dtype == torch.int32
-    assert (longest_q, longest_k) == (int(q_ends.diff().max()), int(k_ends.diff().max()))
-    out = []
-    for (a, b), (c, d) in zip(_get_spans(q_ends), _get_spans(k_ends), strict=True):
-        mask = torch.ones(b - a, d - c, dtype=torch.bool).tril(d - c - b + a)
-        parts = (states.transpose(0, 1) for states in (q[a:b], k[c:d], v[c:d]))
-        out.append(F.scaled_dot_product_attention(*parts, attn_mask=mask).transpose(0, 1))
-    return torch.cat(out)
-
-
-def _get_spans(ends: Tensor) -> list[tuple[int, int]]:
-    return list(zip(ends.tolist(), ends[1:].tolist(), strict=False))
-
-
+@pytest.mark.parametrize("window", [None, 4])
 @pytest.mark.parametrize("packed", [True, False])
 @pytest.mark.parametrize("shared", [True, False])
-def test_flash_attn_matches_sdpa_and_gathers_only_for_shared_or_padded_rows(
-    monkeypatch: pytest.MonkeyPatch, packed: bool, shared: bool
-) -> None:
-    """Gathering is avoided where possible, because its backward pass would sort in every layer."""
-    _install_fake_flash_attn(monkeypatch, flash_attn_varlen_func=_compute_varlen_attention)
+def test_flash_attention_matches_sdpa(monkeypatch, packed, shared, window) -> None:
+    register_varlen_kernels()
     batch = token_batch(TREES if shared else UNSHARED_TREES, packed=packed, pad_id=0)
-    states = [torch.randn(*batch.input_ids.shape, 2, 8).transpose(1, 2) for _ in range(3)]
-    outputs, paths = list[Tensor](), FastPaths()
+    states = [torch.randn(*batch.input_ids.shape, heads, 8, requires_grad=True) for heads in (4, 2, 2)]
+    real = batch.subtree_end > 0
+    results, paths = [], FastPaths()
     for backend in ("sdpa", "flash"):
         monkeypatch.setattr(attention, "_choose_backend", lambda *_, backend=backend, **__: backend)
-        forest = Forest.of(batch, backend, paths)
-        forest_attention(torch.nn.Module(), *states, None, forest=forest)  # The first call also checks the kernel.
-        with Operations() as operations:
-            outputs.append(forest_attention(torch.nn.Module(), *states, None, forest=forest)[0])
+        options = {"forest": Forest.of(batch, backend, paths), "sliding_window": window}
+        output, _ = forest_attention(torch.nn.Module(), *(each.transpose(1, 2) for each in states), None, **options)
+        results.append([output[real], *torch.autograd.grad(output[real].square().sum(), states)])
     assert paths.as_dict()["compiled_attention"]["used"]
-    real = batch.subtree_end > 0
-    torch.testing.assert_close(outputs[1][real], outputs[0][real])
-    gathered = [o for o in operations.seen if o.name in ("index", "index_put") and o.given[0].is_floating_point()]
-    assert bool(gathered) == (shared or not packed)
+    torch.testing.assert_close(*results, atol=1e-4, rtol=1e-4)
 
 
 # --- flex attention ---

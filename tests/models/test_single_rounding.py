@@ -5,9 +5,11 @@ import torch
 
 from fairlead.config import ModelSection
 from fairlead.data.rendering.render import Renderer
+from fairlead.models import patches
 from fairlead.models.fast import dora, lora_layers
 from fairlead.models.loading.load import load_base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
+from fairlead.models.patches import Patch
 from fairlead.models.roles import Models
 from fairlead.ops.rounding import add_small_update
 from fairlead.rollout.buffer import group_by_prompt, support_of
@@ -68,7 +70,7 @@ def test_a_small_update_reaches_the_output_in_training_and_in_decoding(name, tmp
     assert measure_kept_share(models, layer, layer, (2, 512)) == pytest.approx(1, abs=0.1)
     assert measure_kept_share(models, layer, layer, (512, 1)) == pytest.approx(1, abs=0.15)
 
-    lora_layers.uninstall(models)
+    patches.remove(models, Patch.LORA)
     assert measure_kept_share(models, layer, layer, (2, 512)) < 0.4
 
 
@@ -137,7 +139,7 @@ def test_dora_has_the_outputs_and_gradients_of_peft(family, dropout, tmp_path):
 
     assert lora_layers.is_installed(layer)
     actual = compute()
-    lora_layers.uninstall(models)
+    patches.remove(models, Patch.LORA)
     torch.testing.assert_close(actual, compute(), rtol=1e-4, atol=1e-4)
 
 
@@ -206,7 +208,7 @@ def test_in_float32_the_outputs_and_gradients_are_those_of_peft(name, tmp_path):
 
     assert lora_layers.is_installed(find_layer(models))
     actual = compute()
-    lora_layers.uninstall(models)
+    patches.remove(models, Patch.LORA)
     torch.testing.assert_close(actual, compute())
 
 

@@ -47,14 +47,14 @@
   file: algorithms/shared/online/reward_shaping.py
   old: scores - experience.scores / scale
   new: scores + experience.scores / scale
-- name: 'ops/logprobs.py, line 170: 1 -> 2'
-  file: ops/logprobs.py
-  old: grad_logits.scatter_add_(1, targets[chunk, None], torch.ones_like(peak))
-  new: grad_logits.scatter_add_(2, targets[chunk, None], torch.ones_like(peak))
-- name: 'ops/logprobs.py, line 340: == -> !='
-  file: ops/logprobs.py
-  old: return logits if transform.temperature == 1.0 else logits.div_(transform.temperature)
-  new: return logits if transform.temperature != 1.0 else logits.div_(transform.temperature)
+- name: 'ops/logit_chunks.py, line 133: 1 -> 2'
+  file: ops/logit_chunks.py
+  old: values.scatter_add_(1, targets[:, None]
+  new: values.scatter_add_(2, targets[:, None]
+- name: 'ops/logit_chunks.py, line 30: == -> !='
+  file: ops/logit_chunks.py
+  old: return raw if self.temperature == 1.0 else
+  new: return raw if self.temperature != 1.0 else
 - name: 'ops/policy.py, line 55: * -> /'
   file: ops/policy.py
   old: '    return 0.5 * torch.maximum(error, clipped_error)'

@@ -161,6 +161,9 @@ ops/kl.py:
 - tests/algorithms/test_online.py
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_online_dpo.py
+ops/logit_chunks.py:
+- tests/ops/test_logprobs.py
+- tests/models/test_lm_head.py
 ops/logprobs.py:
 - tests/ops/test_logprobs.py
 - tests/models/test_lm_head.py

@@ -42,7 +42,7 @@
 
 - name: sums of sequences count prompts and padding
   file: ops/masked.py
-  old: index_add(0, indices, torch.where(mask, values, 0.0).flatten())
+  old: index_add(0, indices, torch.where(mask, values, 0).flatten())
   new: index_add(0, indices, values.flatten())
   peers: 3
 
@@ -156,32 +156,32 @@
   new: return standardised
 
 - name: the temperature is dropped
-  file: ops/logprobs.py
-  old: return logits if transform.temperature == 1.0 else logits.div_(transform.temperature)
-  new: return logits
+  file: ops/logit_chunks.py
+  old: return raw if self.temperature == 1.0 else raw.div_(self.temperature)
+  new: return raw
   peers: 7
 
 - name: the temperature is missing in the gradient
-  file: ops/logprobs.py
-  old: "if transform.temperature != 1.0:\n        grad.div_(transform.temperature)"
-  new: ''
+  file: ops/logit_chunks.py
+  old: gradient.div_(self.temperature)
+  new: pass
   peers: 7
 
 - name: the soft cap is a hard one
-  file: ops/logprobs.py
-  old: logits.div_(transform.cap).tanh_().mul_(transform.cap)
-  new: logits.clamp_(-transform.cap, transform.cap)
+  file: ops/logit_chunks.py
+  old: raw.div_(self.cap).tanh_().mul_(self.cap)
+  new: raw.clamp_(-self.cap, self.cap)
 
 - name: the entropy is below zero
-  file: ops/logprobs.py
-  old: entropy[chunk] = -(logits.exp() * logits)
-  new: entropy[chunk] = (logits.exp() * logits)
+  file: ops/logit_chunks.py
+  old: entropy = -(logits.exp() * logits)
+  new: entropy = (logits.exp() * logits)
   peers: 3
 
 - name: the target has no gradient of its own
-  file: ops/logprobs.py
-  old: grad_logits.scatter_add_(1, targets[chunk, None], upstream.to(grad_logits.dtype))
-  new: grad_logits.scatter_add_(1, targets[chunk, None], 0 * upstream.to(grad_logits.dtype))
+  file: ops/logit_chunks.py
+  old: add_at_targets(grad_logits, targets, upstream)
+  new: add_at_targets(grad_logits, targets, 0 * upstream)
 
 - name: log-probabilities forget what was cut by top-p
   file: ops/logprobs.py
@@ -214,8 +214,8 @@
 
 - name: logits of all rows exist at once
   file: ops/logprobs.py
-  old: return max(MIN_CHUNK_ROWS, CHUNK_ELEMENTS *
-  new: return max(MIN_CHUNK_ROWS, 4096 * CHUNK_ELEMENTS *
+  old: return max(MIN_CHUNK_ROWS, CHUNK_ELEMENTS //
+  new: return max(MIN_CHUNK_ROWS, 4096 * CHUNK_ELEMENTS //
   peers: 22
 
 - name: the pair of DPO is swapped
@@ -566,8 +566,8 @@
 
 - name: long responses weigh more
   file: algorithms/shared/online/policy_loss.py
-  old: values[batch.loss_mask] / lengths[sequence_ids]
-  new: values[batch.loss_mask]
+  old: values / lengths.clamp(min=1)[batch.sequence_ids]
+  new: values
 
 - name: the constant of Dr. GRPO is dropped
   file: algorithms/shared/online/policy_loss.py

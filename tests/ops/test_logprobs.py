@@ -496,8 +496,8 @@ def test_no_gradient_is_computed_under_no_grad(monkeypatch: pytest.MonkeyPatch) 
 def test_logits_are_computed_once_if_the_loss_is_uniform_or_they_are_saved(monkeypatch: pytest.MonkeyPatch) -> None:
     hidden, weight, bias, targets = (x.requires_grad_(x.is_floating_point()) for x in create_inputs())
     calls: list[slice] = []
-    original = logprobs._compute_logits
-    monkeypatch.setattr(logprobs, "_compute_logits", lambda part, *rest: calls.append(part) or original(part, *rest))
+    original = logprobs._apply_head
+    monkeypatch.setattr(logprobs, "_apply_head", lambda part, *rest: calls.append(part) or original(part, *rest))
     for uniform, limit, expected_calls in ((True, 0, 1), (False, 0, 2), (False, 1 << 24, 1)):
         monkeypatch.setattr(logprobs, "KEPT_ELEMENTS", limit)
         calls.clear()

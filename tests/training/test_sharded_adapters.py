@@ -54,6 +54,19 @@ def test_two_ranks_give_the_gradients_and_samples_of_one(lora, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_compiled_layers_give_the_gradients_of_one_rank_when_they_are_sharded(stored, tmp_path):
+    compiled = stored | {"train.shard": "full", "model.compile": True}
+    cases = [
+        ("dpo", LORA | compiled | {"model.gradient_checkpointing": True}),
+        ("sft", compiled),
+        ("sft", LORA | compiled | {"model.quantize": {"bits": 4, "compute_dtype": "float32"}}),
+    ]
+    errors = measure_gradient_errors(2, cases, tmp_path)
+    assert max(errors.values()) <= 1e-4, errors
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 def test_every_algorithm_gives_the_gradients_and_samples_of_one_rank(size, lora, tmp_path):
     teacher = {"distill.teacher": lora["model.path"], "distill.max_new_tokens": 12}

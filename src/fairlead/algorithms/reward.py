@@ -72,7 +72,9 @@ class PairScores:
 
 def _compute_group_weights(group: Tensor, like: Tensor) -> Tensor:
     """Return 1 / the size of each pair's group. [P] -> [P]"""
-    return torch.bincount(group)[group].to(like.dtype).reciprocal()
+    ordered = group.sort().values  # `bincount` would wait for a GPU.
+    sizes = torch.searchsorted(ordered, group, right=True) - torch.searchsorted(ordered, group)
+    return sizes.to(like.dtype).reciprocal()
 
 
 def pairwise_term(outputs: Outputs, batch: PreferenceBatch, *, settings: Settings) -> tuple[Tensor, Metrics]:

@@ -25,7 +25,6 @@ LIBRARIES = (
     "tokenizers",
     "bitsandbytes",
     "triton",
-    "flash-attn",
     "liger-kernel",
 )
 TINY_MODEL = (
@@ -35,6 +34,9 @@ TINY_MODEL = (
 )
 NOT_TRIED = {
     "compiled_attention": "it needs a CUDA device, packed rows and model.attention=auto",
+    "compiled_layers": "it is for long runs on a GPU, or model.compile=true",
+    "joined_projections": "it needs a CUDA device and an adapter",
+    "pass_graphs": "it needs a CUDA device and flash attention",
     "float16": "it is only for GPUs without bfloat16",
     "streaming_merge": "`fairlead merge` decides this",
 }

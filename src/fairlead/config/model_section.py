@@ -170,12 +170,16 @@ class ModelSection(Section):
     attention: Literal["auto", "sdpa", "flex", "flash", "eager"] = "auto"
     """The attention implementation.
 
-    `auto` uses `sdpa` on CPUs, MPS and the T4. Newer GPUs use `flash` if flash-attn is installed and no responses share
-    a prompt, and `flex` otherwise.
+    `auto` uses `sdpa` on CPUs, MPS and the T4. Newer GPUs use `flash`, which is the variable-length kernel inside
+    torch, and `flex` for the layers that it cannot compute.
     """
     kernels: Literal["auto", "none", "liger"] = "auto"
     """Fused kernels for norms, rotary embeddings and MLPs. `auto` uses `liger` on GPUs if it is installed, and
-    otherwise Fairlead's own. `none` keeps the modules of transformers.
+    otherwise Fairlead's own. `none` keeps the modules of transformers. Compiled layers need none of them.
+    """
+    compile: bool | Literal["auto"] = "auto"
+    """Compile the decoder layers and the arithmetic on logits. `auto` does so on a GPU, if the run is long enough to
+    repay it.
     """
     gradient_checkpointing: bool = False
     """Recompute activations in the backward pass, which saves memory and takes more time."""

@@ -28,7 +28,8 @@ from fairlead.images.prefetch import Prefetcher
 from fairlead.images.processor import open_processor
 from fairlead.models.architecture import list_other_modalities
 from fairlead.models.fast import attention
-from fairlead.models.fast.fast_paths import FastPaths, computes_in_half, find_failure, probe_mode, require_close
+from fairlead.models.fast.accuracy import Expected, computes_in_half
+from fairlead.models.fast.fast_paths import FastPaths, find_failure, probe_mode
 from fairlead.models.fast.forest import Forest
 from fairlead.models.fast.packing_check import require_causal_masks
 
@@ -101,14 +102,14 @@ class ImageInputs:
 
     def _check(self, key: ImageKey, example: dict[str, Any]) -> None:
         model = self._model
-        expected = model.base_model(**example, use_cache=False)[0]
+        expected = Expected.of(lambda: model.base_model(**example, use_cache=False)[0], is_half=self._is_half)
         ids = example["input_ids"].clone()
         is_image = ids == model.config.image_token_id
         ids[is_image] = ids.new_tensor(key.to_ids(int(is_image.sum())))
 
         def compare(module: Any) -> None:
             actual = module(**self.build(model, ids, torch.ones_like(ids)), use_cache=False)[0]
-            require_close(actual, expected, is_half=self._is_half)
+            expected.require(actual)
 
         if model.config.model_type not in EMBEDDING_FAMILIES:
             self._paths.disable("image_embeddings", f"it is not verified for {model.config.model_type}", quiet=True)
@@ -125,7 +126,7 @@ class ImageInputs:
                 hint="use one of the families in docs/guides/images.md",
             )
 
-    def _check_packing(self, ids: Tensor, expected: Tensor) -> None:
+    def _check_packing(self, ids: Tensor, expected: Expected) -> None:
         """Check the masks of the example, and then read it twice in one row."""
         model = self._model
         mask = torch.ones_like(ids)
@@ -138,7 +139,7 @@ class ImageInputs:
         inputs = self.build(model, ids.repeat(1, 2), forest=forest)
         with attention.use_implementation(model, attention.NAME):
             actual = model.base_model(**inputs, **attention.pass_forest(forest), use_cache=False)[0]
-        require_close(actual[:, length:], expected, is_half=self._is_half)
+        expected.require(actual[:, length:])
 
     def prefetch(self, prompts: Iterable[Sequence[int]]) -> None:
         """Decode the images of the prompts that will be read next, in the background."""

@@ -9,16 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from fairlead.errors import ModelError
+from fairlead.models import patches
 from fairlead.models.architecture import get_lm_head
 from fairlead.models.generic import compute_logits
 from fairlead.ops.logprobs import Readout, logit_statistics, raw_logits, token_logprobs
 from fairlead.types import Support
+from fairlead.utils import devices
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -72,11 +75,8 @@ def use_sampling_head(network: Network, dtype: torch.dtype) -> Iterator[None]:
         low_rank = None if adapted is None else _compute_lora_factors(adapted, rows)
         return raw_logits(rows, weight, bias=layer.bias, low_rank=low_rank).unflatten(0, states.shape[:-1])
 
-    vars(head)["forward"] = forward
-    try:
+    with patches.replace_forwards({head: forward}):
         yield
-    finally:
-        del head.forward
 
 
 def head_logprobs(
@@ -89,6 +89,7 @@ def head_logprobs(
     support: Support | None = None,
     uniform: bool = False,
     is_top: Tensor | None = None,
+    is_compiled: bool = False,
 ) -> tuple[Tensor, Tensor]:
     """Return the log-probabilities [N] of ``targets`` [N], and the entropies [N] or an empty tensor.
 
@@ -109,6 +110,7 @@ def head_logprobs(
         support=unpack_support(support),
         uniform=uniform,
         is_top=is_top,
+        is_compiled=is_compiled,
     )
 
 
@@ -183,7 +185,7 @@ def check_logits(model: PreTrainedModel) -> None:
     if type(layer).forward is not nn.Linear.forward:
         raise ModelError(f"the output head of {model.config.model_type} is not a plain linear layer")
 
-    if model.device.type == "meta":
+    if devices.is_meta(model.device):
         return
     generator = torch.Generator().manual_seed(0)
     hidden = torch.randn(1, 2, head.weight.shape[1], generator=generator).to(head.weight.device, head.weight.dtype)
@@ -215,11 +217,10 @@ def _skip_linears(decoder: Any) -> Iterator[None]:
     """Make the linear layers inside the decoder's blocks return zeros, for a pass whose hidden states are replaced."""
     blocks = [child for child in decoder.children() if isinstance(child, nn.ModuleList)]
     modules = [module for block in blocks for module in block.modules()]
-    linears = [module for module in modules if isinstance(module, nn.Linear) and "forward" not in vars(module)]
-    for linear in linears:
-        linear.forward = lambda input, width=linear.out_features: input.new_zeros(*input.shape[:-1], width)
-    try:
+    linears = [module for module in modules if isinstance(module, nn.Linear) and not patches.is_replaced(module)]
+
+    def return_zeros(width: int, input: Tensor) -> Tensor:
+        return input.new_zeros(*input.shape[:-1], width)
+
+    with patches.replace_forwards({linear: partial(return_zeros, linear.out_features) for linear in linears}):
         yield
-    finally:
-        for linear in linears:
-            del linear.forward

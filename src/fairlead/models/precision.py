@@ -51,9 +51,7 @@ def get_half_dtype(device: torch.device) -> torch.dtype | None:
 def get_compute_dtype(tensor: torch.Tensor) -> torch.dtype:
     """Return the dtype in which a matmul would read ``tensor`` right now, which autocast may narrow."""
     kind = tensor.device.type
-    is_cast = (
-        tensor.dtype == torch.float32 and torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
-    )
+    is_cast = tensor.dtype == torch.float32 and not tensor.is_meta and torch.is_autocast_enabled(kind)
     return torch.get_autocast_dtype(kind) if is_cast else tensor.dtype
 
 
@@ -65,7 +63,7 @@ def choose_matmul_precision(section: ModelSection, width: int, device: torch.dev
     """Return the value of `torch.set_float32_matmul_precision` to use in training."""
     if section.matmul_precision != "auto":
         return section.matmul_precision
-    if device.type != "cpu" or section.dtype != "auto" or width < MIN_ROUNDED_HIDDEN_SIZE:
+    if not devices.is_cpu(device) or section.dtype != "auto" or width < MIN_ROUNDED_HIDDEN_SIZE:
         return "highest"
 
     has_amx = getattr(torch.cpu, "_is_amx_tile_supported", lambda: False)()

@@ -23,6 +23,7 @@ def compute_from_hidden(
     support: Support | None,
     *,
     uniform: bool,
+    is_compiled: bool = False,
 ) -> dict[str, Tensor]:
     """Return each requested field [N] from ``hidden`` [N, H] and ``targets`` [N]."""
     outputs: dict[str, Tensor] = {}
@@ -39,6 +40,7 @@ def compute_from_hidden(
             support=support,
             uniform=uniform,
             is_top=outputs.get("is_top"),
+            is_compiled=is_compiled,
         )
         if with_entropy:
             outputs["entropy"] = entropy

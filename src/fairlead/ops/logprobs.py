@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
-from fairlead.ops import onednn
+from fairlead.ops import logit_chunks, onednn
 from fairlead.ops.convert import to_list
 from fairlead.ops.half_precision import add_matmul, at_least_fp32, matmul_fp32
+from fairlead.ops.logit_chunks import LogitTransform, Restrict
 from fairlead.ops.sampling import unpack_masks
 
 CHUNK_ELEMENTS = 1 << 22
@@ -29,14 +31,6 @@ Support = tuple[Tensor, ...]
 whole vocabulary), and the banned IDs [N] or [N, E] (-1 means none). With a grammar, these are followed by its distinct
 bit masks [K, V / 8], and the index of each row's mask [N] (-1 means none).
 """
-
-
-class _LogitTransform(NamedTuple):
-    """The scaling, soft-capping and temperature that are applied to hidden @ weight.T + bias."""
-
-    scale: float
-    cap: float | None
-    temperature: float
 
 
 class Readout(NamedTuple):
@@ -64,6 +58,7 @@ def token_logprobs(
     support: Support | None = None,
     uniform: bool = False,
     is_top: Tensor | None = None,
+    is_compiled: bool = False,
 ) -> tuple[Tensor, Tensor]:
     """Return log softmax(logits / temperature) at the targets [N], and the entropy in nats [N].
 
@@ -89,9 +84,10 @@ def token_logprobs(
         uniform: A hint that the loss weights all rows equally. Gradients are then computed during the forward pass, and
             nothing is kept or recomputed. If the hint is wrong, the gradients are still correct.
         is_top: A tensor [N] that is filled with whether each target is the most likely token.
+        is_compiled: Whether the arithmetic on each chunk is compiled. That is not possible with a ``support``.
     """
     reduced, up = low_rank or (None, None)
-    transform = _LogitTransform(scale, cap, temperature)
+    transform = LogitTransform(scale, cap, temperature)
     allowed = _Allowed.of(support)
     return cast(Any, _TokenLogprobs).apply(
         hidden,
@@ -106,6 +102,7 @@ def token_logprobs(
         uniform,
         torch.is_grad_enabled(),
         is_top,
+        is_compiled and allowed is None,
     )
 
 
@@ -126,7 +123,7 @@ def logit_statistics(
     The logits are those of `token_logprobs`. They are computed in chunks and without gradients.
     """
     reduced, up = low_rank or (None, None)
-    transform = _LogitTransform(scale, cap, temperature)
+    transform = LogitTransform(scale, cap, temperature)
     allowed = _Allowed.of(support)
     dtype = at_least_fp32(hidden.dtype)
     weight = weight.to(hidden.dtype)
@@ -175,14 +172,12 @@ def raw_logits(
     hidden: Tensor, weight: Tensor, *, bias: Tensor | None = None, low_rank: tuple[Tensor, Tensor] | None = None
 ) -> Tensor:
     """Return the unscaled logits [R, V] for a few hidden states [R, H], in at least fp32."""
-    return _compute_logits(
-        slice(None), hidden, weight, bias, *(low_rank or (None, None)), _LogitTransform(1.0, None, 1.0)
-    )
+    return _compute_logits(slice(None), hidden, weight, bias, *(low_rank or (None, None)), LogitTransform())
 
 
 def _log_softmax(chunk: slice, readout: Readout, temperature: float, allowed: _Allowed | None) -> Tensor:
     reduced, up = readout.low_rank or (None, None)
-    transform = _LogitTransform(readout.scale, readout.cap, temperature)
+    transform = LogitTransform(readout.scale, readout.cap, temperature)
     logits = _restrict(
         _compute_logits(chunk, readout.hidden, readout.weight, readout.bias, reduced, up, transform), chunk, allowed
     )
@@ -199,12 +194,13 @@ class _TokenLogprobs(torch.autograd.Function):
         reduced: Tensor | None,
         up: Tensor | None,
         targets: Tensor,
-        transform: _LogitTransform,
+        transform: LogitTransform,
         allowed: _Allowed | None,
         with_entropy: bool,
         uniform: bool,
         grad_enabled: bool,
         is_top: Tensor | None,
+        is_compiled: bool,
     ) -> tuple[Tensor, Tensor]:
         """``grad_enabled`` is the caller's grad mode, which ``ctx.needs_input_grad`` does not reflect."""
         rows = hidden.shape[0]
@@ -218,34 +214,33 @@ class _TokenLogprobs(torch.autograd.Function):
         hidden_only = not any(ctx.needs_input_grad[1:5])
         precompute = grad_enabled and ctx.needs_input_grad[0] and not with_entropy and (uniform or hidden_only)
         grads = _Gradients(inputs, ctx.needs_input_grad) if precompute else None
-        can_keep = (
-            grad_enabled and any(ctx.needs_input_grad) and not precompute and not with_entropy and transform.cap is None
-        )
+        leaves_exponentials = not (precompute or with_entropy or is_compiled)
+        can_keep = grad_enabled and any(ctx.needs_input_grad) and leaves_exponentials and transform.cap is None
         max_kept_rows = KEPT_ELEMENTS // weight.shape[0] if can_keep else 0
         kept = list[tuple[Tensor, Tensor]]()
         for chunk in _split_rows(rows, weight):
-            logits = _compute_logits(chunk, *inputs, transform)
-            cap_derivative = _compute_cap_derivative(logits, transform) if grads is not None else None
-            _restrict(logits, chunk, allowed)
-            target_logits = logits.gather(1, targets[chunk, None])[:, 0]
-            peak = logits.amax(1, keepdim=True)
+            raw = _apply_head(chunk, *inputs)
+            scores = _choose_version(logit_chunks.score, raw, is_compiled=is_compiled)(
+                raw,
+                targets[chunk],
+                transform=transform,
+                restrict=_bind_support(chunk, allowed),
+                with_entropy=with_entropy,
+                gradient_dtype=None if grads is None else grads.dtype,
+            )
+            logprobs[chunk] = scores.logprobs
+            log_total[chunk] = scores.log_total
             if is_top is not None:
-                is_top[chunk] = target_logits == peak[:, 0]
-            if with_entropy:
-                total = logits.logsumexp(1)
-                logits.sub_(total[:, None])
-                entropy[chunk] = -(logits.exp() * logits).nan_to_num_(0.0).sum(1)
-            else:
-                mass = logits.sub_(peak).exp_().sum(1, keepdim=True)
-                total = mass.log().add_(peak)[:, 0]
-                if grads is not None:
-                    grad_logits = logits.div_(-mass)
-                    grad_logits.scatter_add_(1, targets[chunk, None], torch.ones_like(peak))
-                    grads.add(chunk, _backward_transform(grad_logits, transform, cap_derivative))
-                elif chunk.stop <= max_kept_rows:
-                    kept.append((logits, mass))
-            log_total[chunk] = total
-            logprobs[chunk] = target_logits - total
+                is_top[chunk] = scores.is_top
+            if scores.entropy is not None:
+                entropy[chunk] = scores.entropy
+            if grads is not None and scores.gradient is not None:
+                grads.add(chunk, scores.gradient)
+            elif scores.mass is not None and chunk.stop <= max_kept_rows:
+                kept.append((raw, scores.mass))
+            del raw, scores  # They would stay in memory while the next chunk is computed.
+
+        ctx.is_compiled = is_compiled
         ctx.transform = transform
         ctx.allowed = allowed
         ctx.with_entropy = with_entropy
@@ -262,35 +257,49 @@ class _TokenLogprobs(torch.autograd.Function):
         grads: _Gradients | None = ctx.precomputed
         if grads is not None and (ctx.hidden_only or _is_uniform(grad_logprobs)):
             ctx.precomputed = None  # The gradients are scaled in place, so they can be used only once.
-            return (*grads.rescale(grad_logprobs, uniform=not ctx.hidden_only), *[None] * 7)
+            return (*grads.rescale(grad_logprobs, uniform=not ctx.hidden_only), *[None] * 8)
         inputs = (hidden, weight.to(hidden.dtype), bias, reduced, up)
         grads = _Gradients(inputs, ctx.needs_input_grad)
         kept: list[tuple[Tensor, Tensor]] = ctx.kept
         for index, chunk in enumerate(_split_rows(hidden.shape[0], weight)):
-            # d logprob / d logits = onehot - p;   d entropy / d logits = -p (log p + entropy)
-            upstream = grad_logprobs[chunk, None]
-            cap_derivative = None
             if index < len(kept):
                 exponentials, mass = kept[index]
-                grad_logits = exponentials * (-upstream / mass)
-            else:
-                logits = _compute_logits(chunk, *inputs, ctx.transform)
-                cap_derivative = _compute_cap_derivative(logits, ctx.transform)
-                _restrict(logits, chunk, ctx.allowed).sub_(log_total[chunk, None])
-                if ctx.with_entropy:
-                    probs = logits.exp()
-                    mixed = logits.add_(entropy[chunk, None]).mul_(grad_entropy[chunk, None]).add_(upstream)
-                    grad_logits = mixed.mul_(probs).nan_to_num_(0.0).neg_()
-                else:
-                    grad_logits = logits.exp_().mul_(-upstream)
-            grad_logits.scatter_add_(1, targets[chunk, None], upstream.to(grad_logits.dtype))
-            grads.add(chunk, _backward_transform(grad_logits, ctx.transform, cap_derivative))
-        return (*grads.values, *[None] * 7)
+                upstream = grad_logprobs[chunk, None]
+                grad_logits = logit_chunks.add_at_targets(exponentials * (-upstream / mass), targets[chunk], upstream)
+                grads.add(chunk, ctx.transform.backward(grad_logits, None))
+                continue
+
+            raw = _apply_head(chunk, *inputs)
+            entropies = (entropy[chunk], grad_entropy[chunk]) if ctx.with_entropy else (None, None)
+            gradient = _choose_version(logit_chunks.differentiate, raw, is_compiled=ctx.is_compiled)(
+                raw,
+                targets[chunk],
+                log_total[chunk],
+                grad_logprobs[chunk],
+                *entropies,
+                transform=ctx.transform,
+                restrict=_bind_support(chunk, ctx.allowed),
+                gradient_dtype=grads.dtype,
+            )
+            grads.add(chunk, gradient)
+            del raw, gradient
+        return (*grads.values, *[None] * 8)
+
+
+def _choose_version[Result](
+    function: Callable[..., Result], raw: Tensor, *, is_compiled: bool
+) -> Callable[..., Result]:
+    """A chunk of a single row would need a graph of its own."""
+    return partial(logit_chunks.run_compiled, function) if is_compiled and len(raw) > 1 else function
+
+
+def _bind_support(chunk: slice, allowed: _Allowed | None) -> Restrict | None:
+    return None if allowed is None else partial(_restrict, chunk=chunk, allowed=allowed)
 
 
 def _is_uniform(upstream: Tensor) -> bool:
     """Return whether all rows have the same upstream gradient. Meta tensors have no values, so assume that they do."""
-    return upstream.device.type == "meta" or bool((upstream == upstream[:1]).all())
+    return upstream.is_meta or bool((upstream == upstream[:1]).all())
 
 
 class _Gradients:
@@ -311,6 +320,13 @@ class _Gradients:
                 self.values.append(torch.empty_like(tensor))
             else:
                 self.values.append(torch.zeros_like(tensor, dtype=at_least_fp32(tensor.dtype)))
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The dtype in which `add` needs the gradient of the head's outputs."""
+        hidden = cast(Tensor, self._inputs[0])
+        has_only_matmuls = all(value is None for value in self.values[2:])
+        return hidden.dtype if has_only_matmuls else at_least_fp32(hidden.dtype)
 
     def add(self, chunk: slice, grad_output: Tensor) -> None:
         hidden, weight, _, reduced, up = self._inputs
@@ -385,23 +401,12 @@ def _restrict(logits: Tensor, chunk: slice, allowed: _Allowed | None) -> Tensor:
     return logits.scatter_(1, column, logits.gather(1, column).masked_fill_(banned >= 0, -torch.inf))
 
 
-def _compute_cap_derivative(logits: Tensor, transform: _LogitTransform) -> Tensor | None:
-    """Return d (cap tanh(raw / cap)) / d raw = 1 - tanh^2, given logits that are divided by the temperature."""
-    return None if transform.cap is None else logits.mul(transform.temperature / transform.cap).square_().neg_().add_(1)
-
-
-def _backward_transform(grad: Tensor, transform: _LogitTransform, cap_derivative: Tensor | None) -> Tensor:
-    """Convert a gradient with respect to the logits into one with respect to hidden @ weight.T, in place."""
-    if transform.temperature != 1.0:
-        grad.div_(transform.temperature)
-    if cap_derivative is not None:
-        grad.mul_(cap_derivative)
-    return grad if transform.scale == 1.0 else grad.mul_(transform.scale)
-
-
 def rows_per_chunk(logits: int, *, on_gpu: bool = False) -> int:
     """Return the number of rows per chunk, given the number of ``logits`` per row."""
-    return max(MIN_CHUNK_ROWS, CHUNK_ELEMENTS * (GPU_CHUNK_FACTOR if on_gpu else 1) // logits)
+    if not on_gpu:
+        return max(MIN_CHUNK_ROWS, CHUNK_ELEMENTS // logits)
+    rows = CHUNK_ELEMENTS * GPU_CHUNK_FACTOR // logits
+    return max(MIN_CHUNK_ROWS, rows - rows % MIN_CHUNK_ROWS)  # A GPU computes whole tiles of rows.
 
 
 def _split_rows(rows: int, weight: Tensor, heads: int = 1) -> list[slice]:
@@ -416,9 +421,16 @@ def _compute_logits(
     bias: Tensor | None,
     reduced: Tensor | None,
     up: Tensor | None,
-    transform: _LogitTransform,
+    transform: LogitTransform,
 ) -> Tensor:
     """Return the logits of the rows in ``chunk``, divided by the temperature."""
+    return transform.apply(_apply_head(chunk, hidden, weight, bias, reduced, up))
+
+
+def _apply_head(
+    chunk: slice, hidden: Tensor, weight: Tensor, bias: Tensor | None, reduced: Tensor | None, up: Tensor | None
+) -> Tensor:
+    """Return hidden @ weight.T + reduced @ up.T + bias for the rows in ``chunk``, in at least fp32."""
     rows = hidden[chunk]
     if onednn.is_preferred(weight):
         logits = onednn.linear(onednn.pad_rows(rows), weight)[: len(rows)]
@@ -428,8 +440,4 @@ def _compute_logits(
         logits.addmm_(reduced[chunk].to(logits.dtype), up.to(logits.dtype).t())
     if bias is not None:
         logits += bias
-    if transform.scale != 1.0:
-        logits.mul_(transform.scale)
-    if transform.cap is not None:
-        logits.div_(transform.cap).tanh_().mul_(transform.cap)
-    return logits if transform.temperature == 1.0 else logits.div_(transform.temperature)
+    return logits

@@ -26,7 +26,7 @@ def sequence_sums(values: Tensor, mask: Tensor, sequence_ids: Tensor, num_sequen
     indices = sequence_ids.clamp(min=0).flatten()
     zeros = values.new_zeros(num_sequences)
     # Indexing with values[mask] would force a GPU to synchronise.
-    return zeros.index_add(0, indices, torch.where(mask, values, 0.0).flatten())
+    return zeros.index_add(0, indices, torch.where(mask, values, 0).flatten())
 
 
 def whiten(values: Tensor, mask: Tensor, *, center: bool = True) -> Tensor:

@@ -61,7 +61,7 @@ def sample_tokens(logits: Tensor, uniforms: Tensor) -> tuple[Tensor, Tensor]:
 
 def kept_tokens(logits: Tensor) -> tuple[Tensor, Tensor]:
     """Return the concatenated IDs of the tokens that `keep_top` kept [M], and their number per row [R]."""
-    if logits.device.type != "cpu":  # Every `nonzero` and `bincount` would make the host wait for the device.
+    if not logits.is_cpu:  # Every `nonzero` and `bincount` would make the host wait for the device.
         is_kept = logits > -torch.inf
         return is_kept.nonzero()[:, 1], is_kept.sum(1)
     # Few blocks contain a kept token, and finding those blocks is much faster than searching the whole vocabulary.
@@ -101,7 +101,7 @@ def _keep_nucleus(logits: Tensor, top_p: float) -> Tensor:
 
     A CPU skips the work that turns out to be unnecessary. On an accelerator, finding that out would make the host wait.
     """
-    is_on_host = logits.device.type == "cpu"
+    is_on_host = logits.is_cpu
     total = logits.logsumexp(1, keepdim=True)
     if is_on_host:
         values = logits.topk(min(TOP_P_CANDIDATES, logits.shape[1]), dim=1).values

@@ -20,6 +20,7 @@ from fairlead.data.rendering.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.types import Advance, Mean, Metrics, Outputs, Pass, Ranks, ShowProgress, TokenBatch, no_progress
+from fairlead.utils import devices
 
 SINGLE_PROCESS = Ranks()
 DUMMY_BATCH = token_batch([Tree((0,), ((0,),))], packed=True, pad_id=0)
@@ -45,8 +46,13 @@ def backward(
     loss_scale: float = 1.0,
     added: Sequence[AddedPass] = (),
     progress: ShowProgress = no_progress,
+    clip: Callable[[], torch.Tensor] | None = None,
 ) -> dict[str, float]:
-    """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics."""
+    """Accumulate one step's gradient over all ``ranks``, multiplied by ``loss_scale``. Return the step's metrics.
+
+    ``clip`` is called on the finished gradient. The norm that it returns is read together with the metrics, as
+    ``grad_norm``, so that the step waits for the device only once.
+    """
     added_batches = [batch for each in added for batch in each.micro_batches]
     counts = ranks.sums(total_counts([*micro_batches, *added_batches]))
     _check_counts(passes, counts, step)
@@ -68,8 +74,11 @@ def backward(
                     raise
             models.zero_grad()
             torch.manual_seed(torch.initial_seed())  # The same dropout as in the failed attempt.
+
+    ranks.sum_gradients(models.trainable.values())
     with ranks.shared_errors():  # Reading the metrics waits for the device, so all ranks must have finished first.
-        host_metrics = _to_floats(pass_metrics)
+        norm: Metrics = {} if clip is None else {"grad_norm": Mean(clip(), 1.0)}
+        *host_metrics, norm = _to_floats([*pass_metrics, norm])
         for index, metrics in enumerate(host_metrics):
             loss = float(metrics["loss"].sum)
             if not math.isfinite(loss):
@@ -78,8 +87,7 @@ def backward(
                 if models.multiplies_in == torch.float16:
                     hint += "; if float16 overflowed, set model.dtype=float32"
                 raise TrainingError(f"step {step}: forward pass {index} has loss {loss}: {values}", hint)
-    ranks.sum_gradients(models.trainable.values())
-    return _reduce_metrics(host_metrics, ranks)
+    return _reduce_metrics(host_metrics, ranks) | {name: float(mean.sum) for name, mean in norm.items()}
 
 
 def _accumulate(
@@ -177,7 +185,7 @@ def _to_floats(pass_metrics: Collection[Metrics]) -> list[Metrics]:
     """Convert the metrics from tensors to floats, synchronising with the device only once."""
     means = [mean for metrics in pass_metrics for mean in metrics.values()]
     tensors = [x for mean in means for x in (mean.sum, mean.count) if isinstance(x, torch.Tensor)]
-    device = max((x.device for x in tensors), key=lambda device: device.type != "cpu", default=None)
+    device = max((x.device for x in tensors), key=devices.is_accelerator, default=None)
     numbers = iter(torch.stack([x.to(device).reshape(()) for x in tensors]).tolist() if tensors else ())
 
     def read(mean: Mean) -> Mean:

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-import torch
-
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
@@ -20,6 +18,7 @@ from fairlead.training.loss_scale import LossScale
 from fairlead.training.optim import Optimizer
 from fairlead.training.recovery import Recovery
 from fairlead.types import Observer, Pace, Pass, Progress, Ranks, Rounds, ShowProgress, Source, TokenBatch, no_progress
+from fairlead.utils import devices
 
 
 @dataclass(slots=True)
@@ -87,7 +86,7 @@ def run(
         def accumulate(micro_batches: Sequence[TokenBatch], factor: float = factor) -> dict[str, float]:
             added = add_passes(clock.step)
             rank_key = [ranks.rank] if ranks.rank else []  # Rank 0 has the dropout masks of a single process.
-            torch.manual_seed(stream_key(seed, "dropout", clock.step, *rank_key))
+            devices.seed(models.device, stream_key(seed, "dropout", clock.step, *rank_key))
             return backward(
                 models,
                 passes,
@@ -97,6 +96,7 @@ def run(
                 loss_scale=factor,
                 added=added,
                 progress=show_progress,
+                clip=lambda: optimizer.clip(factor),
             )
 
         if budget is None:
@@ -105,7 +105,7 @@ def run(
             metrics = Recovery(models, budget, ranks).run(
                 accumulate, micro_batches, lambda: source.remake(), clock.step
             )
-        norm = float(optimizer.clip(factor))
+        norm = metrics.pop("grad_norm")
         finite = math.isfinite(norm)
         if not finite and factor <= 1:
             raise TrainingError(
@@ -118,7 +118,7 @@ def run(
         pace = source.pace if isinstance(source, Rounds) else Pace()
         if pace.fresh:
             optimizer.reset_state()
-        torch.manual_seed(stream_key(seed, "optimizer", clock.step))  # All ranks must round in the same way.
+        devices.seed(models.device, stream_key(seed, "optimizer", clock.step))  # All ranks must round in the same way.
         if finite:
             metrics["learning_rate"] = optimizer.step(clock.step, pace.rate)
             metrics["grad_norm"] = norm

@@ -20,6 +20,7 @@ from fairlead.errors import ConfigError
 from fairlead.trl import configs
 from fairlead.trl.launch import read_deepspeed_options
 from fairlead.trl.older import list_older_fields
+from fairlead.utils import devices
 
 READ_BY_TRAINER = """
     fairlead_auto fairlead_settings model_init_kwargs chat_template_path eos_token pad_token dataset_text_field
@@ -180,7 +181,7 @@ def _select_for_importer(args: Any, changed: Mapping[str, Any]) -> dict[str, Any
             source[SAMPLING_OPTIONS[name]] = value
     if source.get("top_k") == -1:  # This is how vLLM switches it off.
         del source["top_k"]
-    if source.get("optim") in ("paged_adamw_8bit", "paged_lion_8bit") and args.device.type != "cuda":
+    if source.get("optim") in ("paged_adamw_8bit", "paged_lion_8bit") and not devices.has_cuda_kernels(args.device):
         source["optim"] = source["optim"].removeprefix("paged_")  # Paging only moves the state off a GPU.
     if isinstance(args, configs.GRPOConfig) and _counts_prompts(args):
         source["per_device_train_batch_size"] = args.per_device_train_batch_size * args.num_generations

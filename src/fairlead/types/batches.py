@@ -34,11 +34,8 @@ class Support:
         """Return the fields that are set, in their order."""
         return {each.name: value for each in fields(self) if (value := getattr(self, each.name)) is not None}
 
-    def to(self, device: torch.device, *, non_blocking: bool = False) -> Support:
-        return Support(*(tensor.to(device, non_blocking=non_blocking) for tensor in self.tensors().values()))
-
-    def pin_memory(self) -> Support:
-        return Support(*(tensor.pin_memory() for tensor in self.tensors().values()))
+    def to(self, device: torch.device) -> Support:
+        return Support(*(devices.send(tensor, device) for tensor in self.tensors().values()))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -71,17 +68,13 @@ class TokenBatch:
     """For a training step of a `DatasetSource`, the indices of the examples in this batch."""
 
     def to(self, device: torch.device) -> Self:
-        should_pin = devices.has_streams(device) and self.input_ids.device.type == "cpu"
-
         def move(value: Tensor | Support) -> Tensor | Support:
-            return (value.pin_memory() if should_pin else value).to(device, non_blocking=devices.has_streams(device))
+            return value.to(device) if isinstance(value, Support) else devices.send(value, device)
 
         tensors = {
             f.name: move(value) for f in fields(self) if isinstance(value := getattr(self, f.name), Tensor | Support)
         }
-        statistics = {
-            name: value.to(device, non_blocking=devices.has_streams(device)) for name, value in self.statistics.items()
-        }
+        statistics = {name: devices.send(value, device) for name, value in self.statistics.items()}
         return replace(self, **tensors, statistics=statistics, host=self.host or self)
 
     @property

@@ -6,6 +6,7 @@ import functools
 import gc
 import os
 import random
+import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Protocol
@@ -28,6 +29,9 @@ OUT_OF_MEMORY = (
     "MPS backend out of memory",
 )
 """Messages of allocators that do not raise `torch.OutOfMemoryError`."""
+MULTIPROCESSOR_RATES = {(8, 0): 2.5e12, (9, 0): 5e12, (10, 0): 10e12, (10, 3): 10e12}
+OTHER_MULTIPROCESSOR_RATE = 1.3e12
+"""The 16-bit operations per second of one multiprocessor, by compute capability. Data-centre GPUs have more."""
 IDLE_SHARE = 0.95
 """Equal GPUs differ slightly in their free memory, for example if one drives a display."""
 
@@ -90,6 +94,16 @@ def configure_attention(device: torch.device) -> None:
         torch.backends.cuda.enable_cudnn_sdp(False)
 
 
+def seed(device: torch.device, value: int) -> None:
+    """Seed the CPU and the device. `torch.manual_seed` takes a millisecond to visit every other backend."""
+    if device.type not in ("cpu", "cuda"):
+        torch.manual_seed(value)
+        return
+    torch.default_generator.manual_seed(value)
+    if device.type == "cuda":
+        torch.cuda.manual_seed_all(value)
+
+
 def fork_rng(device: torch.device) -> AbstractContextManager[None]:
     return torch.random.fork_rng([device] if device.type == "cuda" else [])
 
@@ -107,6 +121,33 @@ def keep_random_state(device: torch.device) -> Iterator[None]:
         np.random.set_state(numpy_state)
 
 
+def pin(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return a tensor in host memory from which a copy to the device does not make the host wait."""
+    return tensor.pin_memory() if has_streams(device) and tensor.is_cpu else tensor
+
+
+def send(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a tensor to the device without waiting for the work that the device has queued."""
+    return pin(tensor, device).to(device, non_blocking=has_streams(device))
+
+
+def fetch(tensor: Tensor) -> Tensor:
+    """Start a copy to host memory. It has its values only after the host has next waited for the device."""
+    return tensor.to(CPU, non_blocking=has_streams(tensor.device))
+
+
+@contextmanager
+def forbid_synchronisation() -> Iterator[None]:
+    """Make any call that waits for a CUDA device raise an error."""
+    previous = torch.cuda.get_sync_debug_mode()
+    with warnings.catch_warnings(action="ignore"):  # torch warns that this mode is a prototype.
+        torch.cuda.set_sync_debug_mode("error")
+        try:
+            yield
+        finally:
+            torch.cuda.set_sync_debug_mode(previous)
+
+
 def get_name(device: torch.device) -> str | None:
     """Return the name of an accelerator, or None for the CPU."""
     if device.type == "cuda":
@@ -119,6 +160,15 @@ def get_distributed_backend(device: torch.device) -> str:
 
 
 # --- capabilities ---
+
+
+def is_cpu(device: torch.device) -> bool:
+    return device.type == "cpu"
+
+
+def is_meta(device: torch.device) -> bool:
+    """Return whether tensors on the device have no values, as those of a run that is only planned."""
+    return device.type == "meta"
 
 
 def is_accelerator(device: torch.device) -> bool:
@@ -136,13 +186,36 @@ def has_own_memory(device: torch.device) -> bool:
 
 
 def has_cuda_kernels(device: torch.device) -> bool:
-    """Return whether code written for CUDA can run: flex attention, flash-attn, liger and paged optimizers."""
+    """Return whether code written for CUDA can run: flex and flash attention, liger and paged optimizers."""
     return device.type == "cuda"
 
 
 def has_streams(device: torch.device) -> bool:
     """Return whether copies from pinned memory can overlap with computation."""
     return device.type == "cuda"
+
+
+def prefers_few_shapes(device: torch.device) -> bool:
+    """Return whether each new shape of a kernel costs the device time or memory."""
+    return device.type in ("cuda", "mps")
+
+
+def has_slow_index_copy(device: torch.device) -> bool:
+    """Return whether `index_copy_` scans its whole target, as it does on Apple's GPU in older versions of torch."""
+    return device.type == "mps"
+
+
+def estimate_matmul_rate(device: torch.device) -> float:
+    """Return about how many operations per second a CUDA device does in 16 bits. No timing affects the result."""
+    gpu = torch.cuda.get_device_properties(device)
+    return gpu.multi_processor_count * MULTIPROCESSOR_RATES.get((gpu.major, gpu.minor), OTHER_MULTIPROCESSOR_RATE)
+
+
+def estimate_bandwidth(device: torch.device) -> float:
+    """Return the bytes per second that the memory of a CUDA device is specified for."""
+    gpu = torch.cuda.get_device_properties(device)
+    transfers_per_second = 2 * 1000 * gpu.memory_clock_rate  # The rate is in kHz, and each cycle has two transfers.
+    return transfers_per_second * gpu.memory_bus_width / 8
 
 
 def has_fast_bf16(device: torch.device) -> bool:

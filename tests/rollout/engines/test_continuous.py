@@ -10,10 +10,12 @@ from tests.tiny import build_tiny_base, build_tiny_tokenizer, check_sampler, ran
 
 from fairlead.config import AdapterSection
 from fairlead.data.rendering.render import Renderer
+from fairlead.models.backend import Backend
 from fairlead.models.roles import Models
-from fairlead.rollout.engines import frozen_weights, kv_cache, native, packed_linear, slot_decoder, slots
+from fairlead.rollout.engines import frozen_weights, native, packed_linear, slot_decoder, slots
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Sampling
+from fairlead.utils import devices
 
 
 def compare_with_fixed_batches(models, tolerance=1e-9, **options):
@@ -58,7 +60,7 @@ def test_sampling_options_apply_to_each_row_at_its_own_position(sampling, rows, 
 @pytest.mark.sample("mistral")
 @pytest.mark.parametrize("family", ["gemma2", "mistral"])
 def test_the_layout_for_gpus_gives_the_same_responses(family, monkeypatch):
-    monkeypatch.setitem(kv_cache.STEPS, "cpu", 16)
+    monkeypatch.setattr(Backend, "key_multiple", 16)
     compare_with_fixed_batches(Models(build_prepared_base(family, torch.float64), ("policy",)), 1e-5)
 
 
@@ -70,8 +72,8 @@ def test_the_strategy_for_a_mac_uses_few_shapes_and_no_index_copy(monkeypatch):
         widths.add(keys.shape[2])
         return attend(query, keys, *arguments)
 
-    monkeypatch.setitem(kv_cache.STEPS, "cpu", kv_cache.STEPS["mps"])
-    monkeypatch.setattr(slots, "SLOW_INDEX_COPY", ("cpu",))
+    monkeypatch.setattr(devices, "prefers_few_shapes", lambda _: True)
+    monkeypatch.setattr(devices, "has_slow_index_copy", lambda _: True)
     monkeypatch.setattr(slots, "decode", record_width)
     monkeypatch.setattr(torch.Tensor, "index_copy_", lambda *_: pytest.fail("index_copy_ was called"))
     assert_same(sample(models, sampling), expected, 1e-4)

@@ -11,8 +11,9 @@ from tests.tiny import CPU, build_tiny_models, build_tiny_tokenizer, check_sampl
 
 from fairlead.config import AdapterSection
 from fairlead.data.rendering.render import Renderer
-from fairlead.models.fast import lora_layers
+from fairlead.models import patches
 from fairlead.models.loading.load import Base, prepare
+from fairlead.models.patches import Patch
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import fused_layers as module
 from fairlead.rollout.engines.fused_layers import fuse_for_decoding, is_fusible
@@ -119,5 +120,5 @@ def test_a_layer_with_a_patched_forward_or_pefts_own_dora_is_not_fused() -> None
     assert _count_fusible_layers(base) == 2
     models = Models(base, ("policy",), adapter=AdapterSection(rank=2, method="dora"))
     assert _count_fusible_layers(base) == 2
-    lora_layers.uninstall(models)
+    patches.remove(models, Patch.LORA)
     assert _count_fusible_layers(base) == 0

@@ -17,9 +17,9 @@ from torch import Tensor
 from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
+from fairlead.models.backend import Backend
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import support_of
-from fairlead.rollout.engines import kv_cache
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Rollout, Sampling
 
@@ -323,7 +323,7 @@ def test_padding_the_kv_cache_as_on_a_gpu_does_not_change_the_responses(
 ) -> None:
     results, lengths = list[list[Rollout]](), set[int]()
     for step in (1, 16):
-        monkeypatch.setitem(kv_cache.STEPS, "cpu", step)
+        monkeypatch.setattr(Backend, "key_multiple", step)
         policy = Models(build_prepared_base(family, torch.float64), ("policy",))
         check_sampler(policy)
         with Operations() as operations:

@@ -1,22 +1,21 @@
 """CUDA graphs and unsynchronised steps give the responses of the plain decoding loop."""
 
-import contextlib
 from unittest.mock import Mock
 
 import pytest
 import torch
 from tests.census.models import build_tokenizer
+from tests.devices.cuda_stand_ins import RecordedGraph, imitate_graphs
 from tests.families import build_prepared_base
 from tests.models.packed_families import build_family
 from tests.rollout.engines.sampling import assert_same, sample
 from tests.tiny import randomize_weights
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from fairlead.config import AdapterSection
+from fairlead.models.backend import Backend
 from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
-from fairlead.rollout.engines import continuous, cuda_graphs, kv_cache
+from fairlead.rollout.engines import continuous
 from fairlead.rollout.engines.slot_decoder import SlotDecoder
 from fairlead.types import Sampling
 from fairlead.utils import devices
@@ -62,45 +61,10 @@ def test_an_accelerator_reads_tokens_every_few_steps_and_gets_the_same_responses
 # --- CUDA graphs, simulated on the CPU ---
 
 
-class RecordedGraph(TorchDispatchMode):
-    """Like a CUDA graph, this repeats operations on the tensors of the capture, and runs none of the Python code."""
-
-    replays = 0
-    captures = 0
-
-    def __init__(self):
-        super().__init__()
-        self.operations = []
-        RecordedGraph.captures += 1
-
-    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
-        if operator in (torch.ops.aten._local_scalar_dense.default, torch.ops.aten.nonzero.default):
-            raise RuntimeError("operation not permitted when stream is capturing")
-        result = operator(*args, **(kwargs or {}))
-        self.operations.append((operator, args, kwargs or {}, result))
-        return result
-
-    def replay(self):
-        RecordedGraph.replays += 1
-        latest = {}
-        for operator, args, kwargs, recorded in self.operations:
-            args, kwargs = tree_map_only(torch.Tensor, lambda tensor: latest.get(id(tensor), tensor), (args, kwargs))
-            result = operator(*args, **kwargs)
-            latest.update(zip(map(id, tree_leaves(recorded)), tree_leaves(result), strict=True))
-        recorded.copy_(result)
-
-    def pool(self):
-        return None
-
-
 @pytest.fixture
 def gpu_layout(monkeypatch):
-    monkeypatch.setitem(kv_cache.STEPS, "cpu", 64)
-    monkeypatch.setattr(cuda_graphs, "has_streams", lambda _: True)
-    monkeypatch.setattr(cuda_graphs, "_forbid_synchronisation", contextlib.nullcontext)
-    monkeypatch.setattr(torch.cuda, "CUDAGraph", RecordedGraph)
-    monkeypatch.setattr(torch.cuda, "graph", lambda graph, **_: graph)
-    monkeypatch.setattr(RecordedGraph, "replays", 0)
+    monkeypatch.setattr(Backend, "key_multiple", 64)
+    imitate_graphs(monkeypatch)
 
 
 @pytest.mark.sample("llama")

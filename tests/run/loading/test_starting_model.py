@@ -196,6 +196,6 @@ def test_a_policy_is_loaded_with_the_dtype_and_attention_of_its_run(base, tmp_pa
     monkeypatch.setattr("fairlead.models.precision.has_fast_bf16", lambda _: True)
     run = train("sft", base, tmp_path / "sft", {"model.attention": "eager"})
     models = load_policy(str(run.path), device=CPU).models
-    assert run.model.dtype == models.causal.dtype == torch.bfloat16 and models._way == "eager"
+    assert run.model.dtype == models.causal.dtype == torch.bfloat16 and models.backend.attention == "eager"
     start = load_policy(base, device=CPU)
     assert (start.models.causal.dtype, start.renderer.template) == (torch.bfloat16, "chat")

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Generic, Self
 
 from pydantic import BaseModel
+from typing_extensions import TypeVar
 
 from fairlead.algorithms.shared.heldout import HeldoutCollector, HeldoutRecorder
 from fairlead.algorithms.shared.online.score_hook import ScoreHook
@@ -50,8 +51,12 @@ MIN_LORA_LEARNING_RATE = 5e-6
 """Learning rates below this suit full fine-tuning, but barely move an adapter."""
 
 
+# GPU images still have Python 3.12, which has no syntax for the default of a type parameter.
+S = TypeVar("S", bound=BaseModel, default=BaseModel, infer_variance=True)
+
+
 @dataclass(frozen=True)
-class RunContext[S: BaseModel = BaseModel]:
+class RunContext(Generic[S]):
     """The models, data and settings that an algorithm receives. ``S`` is the class of its settings.
 
     Its fields are never replaced, although an algorithm adds to its notes and counts. What follows from the algorithm's

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -19,11 +20,13 @@ from torch.nn import functional as F
 
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import is_multimodal
-from fairlead.models.fast import gpu_attention
+from fairlead.models.fast import gpu_attention, opaque_attention, varlen
 from fairlead.models.fast.attention_check import PATH, Variant, try_compiled
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.models.fast.forest import Forest, Span
+from fairlead.models.fast.forest import Forest
+from fairlead.models.fast.varlen import Span, Varlen
 from fairlead.ops.attention import attend, decode, explicit_attention
+from fairlead.ops.compilation import create_handle, mark_varying
 from fairlead.types import TokenBatch
 from fairlead.utils import devices
 
@@ -37,8 +40,13 @@ NATIVE = {"sdpa": "sdpa", "eager": "eager", "flex": "flex_attention", "flash": "
 
 def can_pack(config: Any) -> bool:
     """Forecast from a configuration whether its model will be packed. For a loaded model, a check decides."""
+    return PACKABLE_LAYERS.issuperset(list_layer_types(config))
+
+
+def list_layer_types(config: Any) -> list[str]:
+    """Return the type of each layer, or nothing if the configuration does not distinguish them."""
     text = config.get_text_config()
-    return PACKABLE_LAYERS.issuperset(getattr(text, "layer_types", None) or getattr(text, "layers_block_type", ()))
+    return list(getattr(text, "layer_types", None) or getattr(text, "layers_block_type", ()))
 
 
 def has_attention_interface(model: Any) -> bool:
@@ -112,21 +120,12 @@ def install(model: Any, way: str, device: torch.device, *, packed: bool = True) 
 
 def require_device(way: str, device: torch.device) -> None:
     """Raise ConfigError if the backend that `model.attention` names is not available on this device."""
-    reason = ""
-    hint = "set model.attention=auto"
-    if way == "flex" and not devices.has_cuda_kernels(device):
-        reason = "torch has no backward pass for flex attention on this device"
-    elif way == "flash" and not devices.has_cuda_kernels(device):
-        reason = "flash-attn runs on CUDA devices only"
-    elif way == "flash" and not has_flash():
-        reason = "flash-attn 2 is not installed"
-        hint = "pip install flash-attn, or set model.attention=flex"
-    if reason:
-        raise ConfigError(f"model.attention={way} on {device}: {reason}", hint=hint)
-
-
-def has_flash() -> bool:
-    return gpu_attention.load_flash_function() is not None
+    reasons = {
+        "flex": "torch has no backward pass for flex attention on this device",
+        "flash": "flash attention runs on CUDA devices only",
+    }
+    if way in reasons and not devices.has_cuda_kernels(device):
+        raise ConfigError(f"model.attention={way} on {device}: {reasons[way]}", hint="set model.attention=auto")
 
 
 def build_attention_arguments(batch: TokenBatch, way: str = "auto", paths: FastPaths | None = None) -> dict[str, Any]:
@@ -134,11 +133,25 @@ def build_attention_arguments(batch: TokenBatch, way: str = "auto", paths: FastP
     return pass_forest(Forest.of(batch, way, paths))
 
 
-def pass_forest(forest: Forest) -> dict[str, Any]:
+def pass_forest(forest: Forest | Varlen) -> dict[str, Any]:
     """Return the keyword arguments with which a model hands ``forest`` on to packed attention."""
+    device = forest.keys.device if isinstance(forest, Varlen) else forest.position_ids.device
     # transformers passes a 4-D mask through unchanged. Packed attention ignores it and reads the forest instead.
-    placeholder = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=forest.position_ids.device)
+    placeholder = torch.zeros(1, 1, 1, 1, dtype=torch.bool, device=device)
     return {"attention_mask": placeholder, "forest": forest}
+
+
+def prepare_for_compiler(forest: Forest | Varlen, *, uses_varlen: bool) -> Varlen | Tensor:
+    """Return what a compiled layer gets in place of the forest: tensors, so that no layout needs its own graph."""
+    from torch.fx.experimental.sym_node import DynamicInt
+
+    if isinstance(forest, Forest):
+        if not (uses_varlen and forest.paths.allows(PATH)):
+            return create_handle(functools.partial(_attend_to_forest, forest))
+        forest = forest.varlen
+    for tensor in forest.tensors:
+        mark_varying(tensor, 0)
+    return forest._replace(longest=DynamicInt(max(2, forest.longest)))
 
 
 def forest_attention(
@@ -151,7 +164,7 @@ def forest_attention(
     scaling: float | None = None,
     sliding_window: int | None = None,
     softcap: float | None = None,
-    forest: Forest | None = None,
+    forest: Forest | Varlen | Tensor | None = None,
     cache_attention: Callable[..., Tensor | None] | None = None,
     s_aux: Tensor | None = None,
     **_: Any,
@@ -159,10 +172,10 @@ def forest_attention(
     """Compute attention [B, T, heads, D] from ``query`` [B, heads, T, D] and ``key``, ``value`` [B, key heads, T',
     D].
 
-    ``forest`` describes the packed rows. Without it, during decoding, the boolean ``attention_mask`` [B, 1, T, T']
-    marks the visible keys, and a sliding window counts back from the last key. With ``softcap``, the scores become
-    softcap * tanh(score / softcap). ``s_aux`` [heads] is transformers' name for sinks, which are scores that take
-    part in the softmax but have no value.
+    ``forest`` describes the packed rows, in any form of `prepare_for_compiler`. Without it, during decoding, the
+    boolean ``attention_mask`` [B, 1, T, T'] marks the visible keys, and a sliding window counts back from the last key.
+    With ``softcap``, the scores become softcap * tanh(score / softcap). ``s_aux`` [heads] is transformers' name for
+    sinks, which are scores that take part in the softmax but have no value.
     """
     query = query.to(value.dtype)  # Under autocast, RoPE may have upcast the queries and keys.
     value_width = value.shape[3]
@@ -177,8 +190,13 @@ def forest_attention(
         key = key.to(value.dtype)
         if forest is None:
             output = decode(query, key, value, attention_mask, *options)
+        elif isinstance(forest, Varlen):
+            output = varlen.attend(query, key, value, forest, scaling, sliding_window)
+        elif isinstance(forest, Tensor):
+            states = [query, key, value] if s_aux is None else [query, key, value, s_aux]
+            output = opaque_attention.attend(states, forest, dropout, scaling, sliding_window, softcap)
         else:
-            output = _attend_to_forest(query, key, value, forest, dropout, *options)
+            output = _attend_to_forest(forest, query, key, value, dropout, *options)
 
     if value_width < output.shape[3]:
         output = output[..., :value_width]
@@ -186,10 +204,10 @@ def forest_attention(
 
 
 def _attend_to_forest(
+    forest: Forest,
     query: Tensor,
     key: Tensor,
     value: Tensor,
-    forest: Forest,
     dropout: float,
     scaling: float | None,
     window: int | None,
@@ -197,13 +215,15 @@ def _attend_to_forest(
     sinks: Tensor | None,
 ) -> Tensor:
     has_sinks = sinks is not None
-    backend = _choose_backend(forest, value, dropout, has_sinks=has_sinks)
+    backend = _choose_backend(forest, value, dropout, softcap=softcap, has_sinks=has_sinks)
     if backend in ("flex", "flash"):
         shape = (query.shape[1], key.shape[1], key.shape[3])
         variant = Variant(backend, *shape, value.dtype, scaling, window, softcap, has_sinks)
-        if (output := try_compiled(variant, (query, key, value), forest, dropout, attend, sinks)) is not None:
+        if (output := try_compiled(variant, (query, key, value), forest, attend, sinks)) is not None:
+            forest.backends.add(backend)
             return output
 
+    forest.backends.add("eager" if backend == "eager" else "sdpa")
     groups = query.shape[1] // key.shape[1]
     if groups > 1:
         key = key.repeat_interleave(groups, 1)
@@ -213,10 +233,12 @@ def _attend_to_forest(
     return _attend_by_segments(query, key, value, forest, dropout, scaling, window, softcap, sinks)
 
 
-def _choose_backend(forest: Forest, value: Tensor, dropout: float, *, has_sinks: bool = False) -> str:
+def _choose_backend(
+    forest: Forest, value: Tensor, dropout: float, *, softcap: float | None = None, has_sinks: bool = False
+) -> str:
     """Return the requested backend or, for "auto", the fastest one that supports these heads."""
     is_half = value.dtype in (torch.float16, torch.bfloat16)
-    suits_flash = not has_sinks and value.shape[-1] <= gpu_attention.MAX_FLASH_HEAD_DIM
+    suits_flash = varlen.supports(value, dropout=dropout, softcap=softcap, has_sinks=has_sinks)
     if forest.way != "eager" and not forest.paths.allows(PATH):
         return "sdpa"
     if forest.way == "auto":
@@ -225,7 +247,7 @@ def _choose_backend(forest: Forest, value: Tensor, dropout: float, *, has_sinks:
         if devices.has_only_fast_fp16(value.device):
             forest.paths.disable(PATH, "only SDPA uses the tensor cores of this GPU", quiet=True)
             return "sdpa"
-        if is_half and suits_flash and has_flash() and not forest.shared:
+        if suits_flash:
             return "flash"
         return "flex" if not dropout and gpu_attention.has_flex(value) else "sdpa"
     if forest.way == "flash" and not is_half:
@@ -233,11 +255,8 @@ def _choose_backend(forest: Forest, value: Tensor, dropout: float, *, has_sinks:
             f"model.attention=flash needs float16 or bfloat16, but this model computes in {str(value.dtype)[6:]}",
             hint="set model.dtype to auto or bfloat16, or set model.attention=flex",
         )
-    if forest.way == "flash" and not suits_flash:
-        feature = "attention sinks" if has_sinks else f"head size of {value.shape[-1]}"
-        raise ModelError(
-            f"model.attention=flash does not support this model's {feature}", hint="set model.attention=auto"
-        )
+    if forest.way == "flash" and not suits_flash:  # The other kernels compute the same function.
+        return _choose_backend(replace(forest, way="auto"), value, dropout, softcap=softcap, has_sinks=has_sinks)
     if forest.way == "flex" and (dropout or not gpu_attention.has_flex(value)):
         raise ModelError(
             f"model.attention=flex needs a head size of at least {gpu_attention.MIN_HEAD_DIM} and no "

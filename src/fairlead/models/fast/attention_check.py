@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fairlead.errors import describe_error
-from fairlead.models.fast import gpu_attention
+from fairlead.models.fast import gpu_attention, varlen
 from fairlead.models.fast.fast_paths import MismatchError, require_same_gradients
 from fairlead.models.fast.forest import Forest
 from fairlead.utils.devices import is_out_of_memory
@@ -38,7 +38,6 @@ def try_compiled(
     variant: Variant,
     states: tuple[Tensor, Tensor, Tensor],
     forest: Forest,
-    dropout: float,
     plain: Attend,
     sinks: Tensor | None = None,
 ) -> Tensor | None:
@@ -48,7 +47,7 @@ def try_compiled(
         if variant not in paths.verified:
             paths.verified[variant] = verify(variant, states[0].device, plain)
             paths.enable(PATH)
-        return run_kernel(variant, forest, paths.verified[variant], dropout, *states, sinks)
+        return run_kernel(variant, forest, paths.verified[variant], *states, sinks)
     except Exception as error:  # This includes a missing Triton or C compiler.
         if is_out_of_memory(error):
             raise
@@ -60,7 +59,6 @@ def run_kernel(
     variant: Variant,
     forest: Forest,
     options: dict[str, int],
-    dropout: float,
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -70,9 +68,7 @@ def run_kernel(
     softcap = variant.softcap
     window = variant.window
     if variant.way == "flash":
-        return gpu_attention.flash(
-            query, key, value, forest.varlen, dropout=dropout, scaling=scaling, window=window, softcap=softcap
-        )
+        return varlen.attend(query, key, value, forest.varlen, scaling, window)
     return gpu_attention.flex(
         query, key, value, forest.blocks(window), scaling=scaling, softcap=softcap, options=options, sinks=sinks
     )
@@ -80,7 +76,7 @@ def run_kernel(
 
 def verify(variant: Variant, device: torch.device, plain: Attend) -> dict[str, int]:
     """Return the kernel options with which the variant matches ``plain``. Raises MismatchError if there are none."""
-    if variant.way == "flash" and variant.window:  # flash-attn takes the window at run time and counts tokens.
+    if variant.way == "flash" and variant.window:  # This kernel takes the window at run time and counts tokens.
         variant = replace(variant, window=min(variant.window, 64))
     forest = build_forest(variant.window, device)
     groups = variant.num_heads // variant.num_key_heads
@@ -99,9 +95,7 @@ def verify(variant: Variant, device: torch.device, plain: Attend) -> dict[str, i
     if variant.has_sinks:  # The largest of these outweigh all keys together.
         states.append(torch.linspace(0, 8, variant.num_heads).to(device, variant.dtype))
     options = gpu_attention.find_fitting_options(
-        lambda options: require_same_gradients(
-            partial(run_kernel, variant, forest, options, 0.0), attend_plainly, states
-        )
+        lambda options: require_same_gradients(partial(run_kernel, variant, forest, options), attend_plainly, states)
     )
     if options is None:
         raise MismatchError(f"no kernel for a head size of {variant.head_dim} fits the shared memory of {device}")

@@ -11,15 +11,15 @@ from torch import Tensor
 
 from fairlead.errors import ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
+from fairlead.models.backend import Backend
 from fairlead.models.fast import attention, kernels
+from fairlead.models.fast.accuracy import Expected, computes_in_half, require_close
 from fairlead.models.fast.device_checks import check_kernels, check_linear_kernel
 from fairlead.models.fast.fast_paths import (
     FastPaths,
-    computes_in_half,
     find_failure,
     make_probe_ids,
     probe_mode,
-    require_close,
 )
 from fairlead.models.fast.forest import Forest
 from fairlead.models.fast.gpu_packages import route_by_device
@@ -38,26 +38,26 @@ SUBTREE_END = [6, 6, 4, 4, 6, 6, 10, 10, 10, 10]
 POSITIONS = [0, 1, 2, 3, 2, 3, 0, 1, 2, 3]
 
 
-def install_fast_paths(
-    model: Any, paths: FastPaths, device: torch.device, *, way: str, kernel: str, place: ShardTarget | None = None
-) -> None:
-    """Decide which of the `PATHS` a language model or sequence classifier uses. ``way`` is `model.attention`.
+def install_fast_paths(model: Any, paths: FastPaths, backend: Backend, place: ShardTarget | None = None) -> None:
+    """Decide which of the `PATHS` a language model or sequence classifier uses.
 
     With ``place``, the weights are in host memory, and the checks stream them to that device. Raises ModelError if the
     model cannot be trained on text at all.
     """
-    attention.require_device(way, device)
+    device = backend.device
+    kernel = backend.kernels
+    attention.require_device(backend.attention, device)
     kernels.require_available(kernel, device)
     route_by_device(model)
     _disable_unsupported(model, paths, kernel)
     if paths.allows("kernels") and (reason := find_failure(partial(_check_kernels, model, device))):
         paths.disable("kernels", reason)
-    if not is_encoder(model.config) and model.device.type != "meta":
+    if not is_encoder(model.config) and not devices.is_meta(model.device):
         with probe_mode(model), stream_layers(model, place):
             _disable_failing(model, paths, kernel)
     for name in PATHS:
         paths.enable(name)
-    attention.install(model, way, device, packed=paths.allows("packing"))
+    attention.install(model, backend.attention, device, packed=paths.allows("packing"))
     for note in kernels.install(model, kernel if paths.allows("kernels") else "none", device):
         paths.notify(note)
 
@@ -66,7 +66,7 @@ def _check_kernels(model: Any, device: torch.device) -> None:
     """Check the kernels that depend on the hardware."""
     if devices.is_accelerator(device):
         check_kernels(model.config, device)
-    elif model.device.type == "cpu" and onednn_training.is_faster():
+    elif devices.is_cpu(model.device) and onednn_training.is_faster():
         check_linear_kernel()
 
 
@@ -78,7 +78,7 @@ def _disable_unsupported(model: Any, paths: FastPaths, kernel: str) -> None:
         paths.disable("kernels", "model.kernels=none", quiet=True)
     if not attention.has_attention_interface(model):
         paths.disable("packing", "the model does not use transformers' attention interface")
-    if model.device.type == "meta" and not attention.can_pack(model.config):  # A plan has no weights to check.
+    if devices.is_meta(model.device) and not attention.can_pack(model.config):  # A plan has no weights to check.
         paths.disable("packing", "the model has layers other than ordinary attention")
     if get_router_loss_coef(model.config):
         paths.disable("packing", "the router loss needs a padding mask")
@@ -108,14 +108,13 @@ class _Probe:
     def __init__(self, model: Any, kernel: str) -> None:
         self._model = model
         self._kernel = kernel
-        self._is_half = computes_in_half(model)
         self._has_logits = not hasattr(model, "score")
         self._ids = make_probe_ids(model, len(PREVIOUS))
         self._rows = self._ids[torch.tensor(ROWS, device=model.device)]
         name = model.name_or_path or model.config.model_type
         try:
             with self._select_attention(packed=False):
-                outputs = self._run_plain()
+                expected = Expected.of(self._run_plain, is_half=computes_in_half(model))
         except Exception as error:
             if devices.is_out_of_memory(error):
                 raise
@@ -123,8 +122,11 @@ class _Probe:
                 f"{name} fails on plain text in transformers itself: {describe_error(error)}",
                 hint="check that model(input_ids) works with your versions of transformers and torch",
             ) from error
+
+        (outputs,) = expected.values
+        (self._bound,) = expected.bounds
         self._expected = outputs[:, -1]
-        looks_ahead = find_failure(lambda: require_close(outputs[0, :2], outputs[1, :2], is_half=self._is_half))
+        looks_ahead = find_failure(lambda: require_close(outputs[0, :2], outputs[1, :2], self._bound))
         if self._has_logits and looks_ahead and outputs.isfinite().all():
             raise ModelError(
                 f"{name} attends to later tokens, so it would see the tokens that it is trained to predict",
@@ -137,7 +139,7 @@ class _Probe:
         with kernels.use_kernels(model, self._kernel if "kernels" in names else "none"):
             with self._select_attention(packed="packing" in names):
                 actual = self._run_decoder(names) if "chunked_head" in names else self._run_plain()[:, -1]
-            require_close(actual, self._expected, is_half=self._is_half)
+            require_close(actual, self._expected, self._bound)
         if "chunked_head" in names and self._has_logits:
             check_logits(model)
 

@@ -9,14 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from types import MethodType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fairlead.models.fast.fast_paths import FastPaths, MismatchError, require_close
+from fairlead.models import patches
+from fairlead.models.fast.accuracy import Expected
+from fairlead.models.fast.fast_paths import FastPaths, MismatchError
+from fairlead.models.patches import Patch
 from fairlead.models.precision import get_compute_dtype
 from fairlead.ops.masked import select_rows
 from fairlead.utils import devices
@@ -150,15 +152,9 @@ def install(network: nn.Module, paths: FastPaths, device: torch.device, *, needs
     if not layers:
         return
     example = max(layers, key=lambda layer: len(_unwrap(layer)[1]))
-    if device.type == "meta" or paths.check(PATH, partial(_compare_with_plain, example)):
+    if devices.is_meta(device) or paths.check(PATH, partial(_compare_with_plain, example)):
         for layer in layers:
-            layer.forward = MethodType(_forward, layer)
-
-
-def uninstall(network: nn.Module) -> None:
-    for module in network.modules():
-        if getattr(vars(module).get("forward"), "__func__", None) is _forward:
-            del module.forward
+            patches.install(layer, Patch.EXPERTS, _forward)
 
 
 def _compare_with_plain(layer: Any) -> None:
@@ -188,12 +184,7 @@ def _compare_with_plain(layer: Any) -> None:
         with torch.no_grad():
             return [output.detach(), *gradients, call(inputs), call(tuple(each[:1] for each in inputs))]
 
-    expected = compute()
-    layer.forward = MethodType(_forward, layer)
-    try:
-        actual = compute()
-    finally:
-        uninstall(layer)
     is_rounded = weight.dtype.itemsize < 4 or torch.get_float32_matmul_precision() != "highest"
-    for ours, theirs in zip(actual, expected, strict=True):
-        require_close(ours, theirs, is_half=is_rounded)
+    expected = Expected.of(compute, is_half=is_rounded)
+    with patches.replace_forwards({layer: partial(_forward, layer)}):
+        expected.require(compute())

@@ -15,6 +15,8 @@ from fairlead.models.precision import use_matmul_precision
 from fairlead.utils import messages
 from fairlead.utils.devices import is_out_of_memory
 
+COMPILED_LAYERS = "compiled_layers"
+JOINED_PROJECTIONS = "joined_projections"
 FALLBACKS = {
     "chunked_head": "the model computes its own logits, which needs more memory",
     "packing": "rows are padded instead of packed",
@@ -23,6 +25,9 @@ FALLBACKS = {
     "single_rounding": "LoRA uses peft's layers, which are slower, and in which 16 bits round away small updates",
     "tiles": "MLPs and norms compute all tokens at once, which needs more memory",
     "compiled_attention": "attention uses SDPA",
+    COMPILED_LAYERS: "the layers are not compiled, which is slower",
+    JOINED_PROJECTIONS: "each linear layer and adapter has matmuls of its own, which is slower",
+    "pass_graphs": "training launches its kernels one by one",
     "float16": "the model runs in float32, which is slower and needs more memory",
     "frozen_layers": "the frozen layers are computed again in every pass",
     "native_sampler": "sampling uses the model's own forward method",
@@ -41,8 +46,7 @@ FALLBACKS = {
 """The name of each fast path, and the notice that describes its fallback."""
 
 TOLERANCE = 2e-4
-HALF_TOLERANCE = 0.15
-"""The relative error of logits that rounding can explain, in float32 and in 16 bits."""
+"""The relative error of logits that rounding can explain in float32."""
 
 
 class MismatchError(Exception):
@@ -58,8 +62,11 @@ class FastPaths:
     """
 
     def __init__(self, recorded: Mapping[str, Mapping[str, Any]] | None = None) -> None:
+        # A path that was used is checked again. Compilation is also a choice, which the run has already made.
         self._reasons: dict[str, str | None] = {
-            name: path["reason"] for name, path in (recorded or {}).items() if not path["used"]
+            name: path["reason"]
+            for name, path in (recorded or {}).items()
+            if not path["used"] or name == COMPILED_LAYERS
         }
         self.notify: Callable[[str], None] = messages.warn
         """Receives one notice for each fallback."""
@@ -79,9 +86,12 @@ class FastPaths:
             if not quiet:
                 self.notify(f"{FALLBACKS[name]} ({name}: {reason})")
 
-    def check(self, name: str, probe: Callable[[], object]) -> bool:
-        """Return whether a path is used. The first call runs ``probe``, and any exception disables the path."""
-        if name not in self._reasons:
+    def check(self, name: str, probe: Callable[[], object], *, is_repeated: bool = False) -> bool:
+        """Return whether a path is used. The first call runs ``probe``, and any exception disables the path.
+
+        If the probe ``is_repeated``, every call runs it until the path is disabled.
+        """
+        if name not in self._reasons or (is_repeated and self.allows(name)):
             if reason := find_failure(probe):
                 self.disable(name, reason)
             self.enable(name)
@@ -102,17 +112,6 @@ def find_failure(probe: Callable[[], object]) -> str | None:
             raise
         return describe_error(error)
     return None
-
-
-def require_close(actual: Tensor, expected: Tensor, *, is_half: bool) -> None:
-    """Raise MismatchError unless two tensors agree up to rounding."""
-    if actual.shape != expected.shape:
-        raise MismatchError(f"its result has the shape {list(actual.shape)} instead of {list(expected.shape)}")
-    actual, expected = actual.detach(), expected.detach()
-    size = expected.float().norm().clamp(min=1e-6)
-    error = float((actual.float() - expected.float()).norm() / size) if size.isfinite() else float("inf")
-    if not error <= (HALF_TOLERANCE if is_half else TOLERANCE) and not torch.equal(actual, expected):
-        raise MismatchError(f"its results differ from plain transformers by a relative error of {error:.1g}")
 
 
 def require_same_gradients(fast: Callable[..., Tensor], plain: Callable[..., Tensor], inputs: Sequence[Tensor]) -> None:
@@ -155,8 +154,3 @@ def make_probe_ids(model: Any, count: int) -> Tensor:
     """Return ``count`` token ids. They avoid both ends of the vocabulary, which contain the special tokens."""
     size = model.get_input_embeddings().weight.shape[0]
     return ((size // 8 + 7 * torch.arange(count)) % size).to(model.device)
-
-
-def computes_in_half(model: Any) -> bool:
-    dtypes = {getattr(module, "compute_dtype", None) for module in model.modules()} | {model.dtype}
-    return bool(dtypes & {torch.float16, torch.bfloat16})

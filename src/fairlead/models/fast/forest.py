@@ -6,9 +6,10 @@ read this structure as segments, a dense mask, a block mask or variable-length s
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Any
 
 import torch
@@ -17,9 +18,8 @@ from torch import Tensor
 from fairlead.errors import ModelError
 from fairlead.models.fast import gpu_attention
 from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.fast.varlen import Span, Varlen
 from fairlead.types import TokenBatch
-
-Span = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +44,8 @@ class Forest:
     host: TokenBatch | None = None
     """A CPU copy of the batch, which can be read without a device synchronisation."""
     paths: FastPaths = field(default_factory=FastPaths)
+    backends: set[str] = field(default_factory=set[str])
+    """The backends that have computed attention for this batch."""
     _masks: dict[tuple[int, int | None], Tensor] = field(default_factory=dict[tuple[int, int | None], Tensor])
     _blocks: dict[int | None, Any] = field(default_factory=dict[int | None, Any])
 
@@ -68,27 +70,21 @@ class Forest:
             borders[segment.row] |= {border for span in (segment.span, *segment.path) for border in span}
         return tuple(tuple(b - a for a, b in pairwise(sorted(row))) for row in borders)
 
-    @cached_property
-    def shared(self) -> bool:
-        """Whether any prefix has more than one continuation."""
-        previous = (self.host or self).previous
-        neighbour = torch.arange(previous.shape[1], device=previous.device) - 1
-        return bool(((previous >= 0) & (previous != neighbour)).any())
+    @property
+    def sequences(self) -> list[list[Span]]:
+        """The spans that each segment attends to in the flattened batch. A row's padding is one more sequence."""
+        width = self.previous.shape[1]
+        sequences: list[list[Span]] = []
+        for row, segments in groupby(self.segments, lambda segment: segment.row):
+            in_row = [[*segment.path, segment.span] for segment in segments]
+            if (length := in_row[-1][-1][1]) < width:
+                in_row.append([(length, width)])
+            sequences += [[(row * width + start, row * width + end) for start, end in spans] for spans in in_row]
+        return sequences
 
     @cached_property
-    def varlen(self) -> gpu_attention.Varlen:
-        """The segments as sequences of queries and keys in the flattened batch."""
-        if not self.shared:
-            return gpu_attention.Varlen.separate(self.previous, self.subtree_end)
-        width = self.previous.shape[1]
-        sequences = [
-            (
-                (s.row * width + s.span[0], s.row * width + s.span[1]),
-                [(s.row * width + a, s.row * width + b) for a, b in s.path],
-            )
-            for s in self.segments
-        ]
-        return gpu_attention.Varlen.of(sequences, self.previous.device)
+    def varlen(self) -> Varlen:
+        return Varlen.of(self.sequences).to(self.previous.device)
 
     def mask(self, index: int, window: int | None) -> Tensor | None:
         """Return the boolean mask [queries, keys] of a segment, or None if it is a plain causal mask."""
@@ -146,16 +142,14 @@ class Forest:
 
 def _split_row(row: int, previous: list[int], ends: list[int]) -> list[RowSegment]:
     """Split a row wherever a token does not continue its neighbour. A first child extends its parent's segment."""
-    starts: list[tuple[int, tuple[Span, ...]]] = []
-    segment_of: list[int] = []
-    for index, (predecessor, end) in enumerate(zip(previous, ends, strict=True)):
-        if not end:
-            break
-        if predecessor < 0:
-            starts.append((index, ()))
-        elif predecessor != index - 1:
-            parent, path = starts[segment_of[predecessor]]
-            starts.append((index, (*path, (parent, predecessor + 1))))
-        segment_of.append(len(starts) - 1)
-    lasts = [start for start, _ in starts[1:]] + [len(segment_of)]
-    return [RowSegment(row, (start, last), path) for (start, path), last in zip(starts, lasts, strict=True)]
+    length = ends.index(0) if 0 in ends else len(ends)
+    starts = [index for index in range(length) if previous[index] < 0 or previous[index] != index - 1]
+    segments: list[RowSegment] = []
+    for span in pairwise([*starts, length]):
+        predecessor = previous[span[0]]
+        path: tuple[Span, ...] = ()
+        if predecessor >= 0:
+            parent = segments[bisect_right(starts, predecessor) - 1]
+            path = (*parent.path, (parent.span[0], predecessor + 1))
+        segments.append(RowSegment(row, span, path))
+    return segments

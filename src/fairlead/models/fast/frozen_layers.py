@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from fairlead.models.fast.fast_paths import computes_in_half, probe_mode, require_close
+from fairlead.models.fast.accuracy import Expected, computes_in_half
+from fairlead.models.fast.fast_paths import probe_mode
+from fairlead.models.patches import replace_forwards
 from fairlead.models.roles import Models
 from fairlead.types import TokenBatch
 from fairlead.utils.devices import is_out_of_memory
@@ -84,14 +87,9 @@ class FrozenLayerCache:
             yield
             return
         hidden = self._states[torch.tensor(nodes)].to(batch.input_ids.device)
-        layers = _get_layers(network)[: self.depth]
-        for layer in layers:
-            layer.forward = lambda *_, **__: (hidden,) if self._returns_tuple else hidden
-        try:
+        output = (hidden,) if self._returns_tuple else hidden
+        with replace_forwards(dict.fromkeys(_get_layers(network)[: self.depth], lambda *_, **__: output)):
             yield
-        finally:
-            for layer in layers:
-                del layer.forward
 
 
 def _find_nodes(
@@ -138,9 +136,9 @@ def open_frozen_layer_cache(models: Models, probe: TokenBatch) -> FrozenLayerCac
             cache.fill(models, [probe], probe.input_ids.numel())
             for role, network in networks.items():
                 with models.use(role), models.autocast():
-                    expected = models.run_backbone(network, batch)
+                    expected = Expected.of(partial(models.run_backbone, network, batch), is_half=is_half)
                     with cache.skipping(network, batch):
-                        require_close(models.run_backbone(network, batch), expected, is_half=is_half)
+                        expected.require(models.run_backbone(network, batch))
 
     return cache if cache.depth and models.fast_paths.check("frozen_layers", check) else None
 

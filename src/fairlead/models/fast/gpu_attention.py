@@ -1,29 +1,21 @@
-"""The GPU backends of packed attention: flex attention with a block mask, and variable-length flash attention."""
+"""Attention over packed rows with flex attention and a block mask."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
+from fairlead.ops.compilation import raise_graph_limit
 from fairlead.utils import devices
 
 MIN_HEAD_DIM = 16
 """The smallest head size for which flex attention has a kernel."""
-MAX_FLASH_HEAD_DIM = 256
 BLOCK = 128
 """The block size of the flex attention mask, in tokens."""
-MAX_GRAPHS = 64
-"""The maximum number of compiled flex attention graphs. Beyond the limit, which is 8 by default, torch stops fusing.
-
-A run needs ten to twenty: with and without gradients, for each window, for one or several rows, for one or several
-blocks, and for the first length of each.
-"""
 KERNEL_OPTIONS: tuple[dict[str, int], ...] = (
     {},
     *(
@@ -32,96 +24,6 @@ KERNEL_OPTIONS: tuple[dict[str, int], ...] = (
     ),
 )
 """The kernel options to try for flex attention: torch's defaults, then options that need less shared memory."""
-
-
-@dataclass(frozen=True, slots=True)
-class Varlen:
-    """Sequences of queries and keys in a flattened batch. The causal mask is aligned to the bottom right."""
-
-    queries: Tensor
-    """[N] The index of every token that is not padding, sequence by sequence."""
-    keys: Tensor
-    """[M] The key indices. A shared prompt appears once for each sequence that attends to it."""
-    query_ends: Tensor
-    """[S + 1] The cumulative sequence lengths in int32, starting at 0."""
-    key_ends: Tensor
-    longest: tuple[int, int]
-    """The maximum number of queries and of keys in one sequence."""
-    is_whole: bool = False
-    """Whether the queries and keys are all tokens in their original order, so that no gather is needed."""
-
-    @classmethod
-    def of(cls, sequences: Sequence[tuple[tuple[int, int], Sequence[tuple[int, int]]]], device: torch.device) -> Varlen:
-        """Build the indices from one pair per sequence: the span of its queries and the spans of its prefix."""
-        queries = [range(*span) for span, _ in sequences]
-        keys = [[t for visible in (*path, span) for t in range(*visible)] for span, path in sequences]
-        indices = [torch.tensor([t for part in parts for t in part], device=device) for parts in (queries, keys)]
-        sizes = [[len(part) for part in parts] for parts in (queries, keys)]
-        ends = [F.pad(torch.tensor(s, dtype=torch.int32).cumsum(0, dtype=torch.int32), (1, 0)) for s in sizes]
-        longest = (max(sizes[0], default=0), max(sizes[1], default=0))
-        return cls(indices[0], indices[1], ends[0].to(device), ends[1].to(device), longest)
-
-    @classmethod
-    def separate(cls, previous: Tensor, subtree_end: Tensor) -> Varlen:
-        """Build the indices for a batch without shared prefixes. Both arguments are [B, T]."""
-        on_host = torch.stack([previous, subtree_end]).cpu().flatten(1)  # One transfer avoids several GPU syncs.
-        tokens = on_host[1].nonzero()[:, 0]
-        starts = (on_host[0][tokens] < 0).nonzero()[:, 0]
-        ends = F.pad(starts, (0, 1), value=len(tokens)).to(torch.int32)
-        longest = int(ends.diff().max()) if len(starts) else 0
-        indices = tokens.to(previous.device)
-        ends = ends.to(previous.device)
-        return cls(indices, indices, ends, ends, (longest, longest), len(tokens) == previous.numel())
-
-
-@functools.cache
-def load_flash_function() -> Any | None:
-    """Return the variable-length function of flash-attn 2, or None if it cannot be imported.
-
-    flash-attn 4 uses the same package name, but does not provide this function.
-    """
-    try:
-        from flash_attn import flash_attn_varlen_func  # pyright: ignore[reportMissingImports]
-    except ImportError:
-        return None
-    return flash_attn_varlen_func
-
-
-def flash(
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    plan: Varlen,
-    *,
-    dropout: float,
-    scaling: float | None,
-    window: int | None,
-    softcap: float | None,
-) -> Tensor:
-    """Run flash-attn on ``query`` [B, heads, T, D] and ``key``, ``value`` [B, key heads, T, D].
-
-    Returns [B, heads, T, D], with zeros at padding.
-    """
-    attend = load_flash_function()
-    flat = [states.transpose(1, 2).flatten(0, 1) for states in (query, key, value)]
-    assert attend is not None
-    if not plan.is_whole:
-        flat = [states[indices] for states, indices in zip(flat, (plan.queries, plan.keys, plan.keys), strict=True)]
-    output = attend(
-        *flat,
-        plan.query_ends,
-        plan.key_ends,
-        *plan.longest,
-        dropout_p=dropout,
-        softmax_scale=scaling,
-        causal=True,
-        window_size=(-1, -1) if window is None else (window - 1, 0),
-        softcap=softcap or 0.0,
-    )
-    rows, heads, width, size = query.shape
-    if not plan.is_whole:
-        output = output.new_zeros(rows * width, heads, size).index_put((plan.queries,), output)
-    return output.unflatten(0, (rows, width)).transpose(1, 2)
 
 
 def flex(
@@ -165,8 +67,6 @@ def _attend_with_logsumexp(attend: Callable[..., Any]) -> tuple[Tensor, Tensor]:
     """Return the output of flex attention, and the logsumexp [B, heads, T] of its scores."""
     from torch.nn.attention import flex_attention
 
-    if not hasattr(flex_attention, "AuxRequest"):  # It was added in torch 2.9.
-        return attend(return_lse=True)
     output, auxiliary = attend(return_aux=flex_attention.AuxRequest(lse=True))
     return output, auxiliary.lse
 
@@ -267,7 +167,5 @@ def _import_flex() -> Any:
 @functools.cache
 def _compiled() -> Any:
     """Return compiled flex attention. Without compilation, it would materialise all scores."""
-    from torch._dynamo import config
-
-    config.cache_size_limit = max(config.cache_size_limit, MAX_GRAPHS)  # This name exists in all supported versions.
+    raise_graph_limit()  # Beyond it, torch would silently stop fusing.
     return torch.compile(_import_flex())

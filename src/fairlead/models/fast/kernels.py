@@ -23,6 +23,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fairlead.errors import ConfigError
+from fairlead.models import patches
+from fairlead.models.patches import Patch
 from fairlead.ops import onednn_training
 from fairlead.utils import devices
 
@@ -56,7 +58,6 @@ FAMILIES = {
     "phi": ("rotary embedding",),
 }
 """The modules that are expected to be replaced in each model type. Other types get whichever kernels match."""
-PATCHED = "_has_fairlead_kernel"
 ACTIVATIONS = {"SiLU": "silu", "SiLUActivation": "silu", "GELUTanh": "gelu_tanh"}
 
 
@@ -103,13 +104,7 @@ def use_kernels(model: Any, wanted: str) -> Iterator[None]:
         install(model, wanted, model.device)
         yield
     finally:
-        uninstall(model)
-
-
-def uninstall(model: nn.Module) -> None:
-    for module in model.modules():
-        if vars(module).pop(PATCHED, False):
-            del module.forward
+        patches.remove(model, Patch.KERNEL)
 
 
 def patch(model: nn.Module, kernels: Kernels) -> set[str]:
@@ -117,33 +112,22 @@ def patch(model: nn.Module, kernels: Kernels) -> set[str]:
     replaced: set[str] = set()
     head = cast(Any, model).get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
     for module in model.modules():
-        if "forward" in vars(module):  # It is already wrapped, for example by accelerate's hooks.
+        if patches.is_replaced(module):  # It is already wrapped, for example by accelerate's hooks.
             continue
         offset = _find_norm_offset(type(module))
         if offset is not None and isinstance(getattr(module, "weight", None), nn.Parameter):
-            _bind(module, functools.partial(_norm_forward, kernels, offset))
+            patches.install(module, Patch.KERNEL, functools.partial(_norm_forward, kernels, offset))
             replaced.add("norm")
         elif is_gated_mlp(module):
-            _bind(module, functools.partial(_mlp_forward, kernels))
+            patches.install(module, Patch.KERNEL, functools.partial(_mlp_forward, kernels))
             replaced.add("MLP")
         elif supports_rotary_kernel(type(module)):
-            _bind(module, _replace_rotary(type(module), kernels))
+            patches.install(module, Patch.KERNEL, _replace_rotary(type(module), kernels))
             replaced.add("rotary embedding")
         elif kernels is CPU_KERNELS and module is not head and _is_slow_linear(module):  # The head has its own path.
-            _bind(module, _linear_forward)
+            patches.install(module, Patch.KERNEL, _linear_forward)
             replaced.add("linear layer")
     return replaced
-
-
-def has_foreign_forward(module: nn.Module) -> bool:
-    """Return whether something other than a kernel has replaced the module's forward method."""
-    return "forward" in vars(module) and not vars(module).get(PATCHED)
-
-
-def _bind(module: nn.Module, forward: Callable[..., Tensor]) -> None:
-    """Set ``forward`` as a bound method. Unlike a closure, it is rebound when the module is copied."""
-    module.forward = types.MethodType(forward, module)
-    setattr(module, PATCHED, True)
 
 
 def _call_original(module: nn.Module, states: Tensor) -> Tensor:

@@ -10,17 +10,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from types import MethodType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from fairlead.models import patches
 from fairlead.models.fast import dora
-from fairlead.models.fast.fast_paths import FastPaths, probe_mode, require_close
-from fairlead.models.fast.kernels import has_foreign_forward
+from fairlead.models.fast.accuracy import Expected
+from fairlead.models.fast.fast_paths import FastPaths, probe_mode
 from fairlead.models.loading.quantised_linear import QuantisedLinear, find_dequantiser
 from fairlead.models.loading.quantize import is_weight_only_int8
+from fairlead.models.patches import Patch
 from fairlead.models.precision import get_compute_dtype
 from fairlead.ops.half_precision import add_to_product
 from fairlead.ops.rounding import DROPPED_BITS, add_small_update
@@ -39,7 +40,7 @@ def install(network: nn.Module, paths: FastPaths, autocast: torch.dtype | None) 
     example = min(layers, key=lambda layer: layer.in_features * layer.out_features)
     if example.weight.is_meta or paths.check(PATH, partial(_compare_with_peft, example, autocast)):
         for layer in layers:
-            layer.forward = MethodType(_forward, layer)
+            patches.install(layer, Patch.LORA, _forward)
 
 
 def list_supported(network: nn.Module) -> list[Any]:
@@ -50,22 +51,16 @@ def hold_dora_scales(network: nn.Module) -> AbstractContextManager[None]:
     return dora.hold_scales(list(filter(is_installed, network.modules())))
 
 
-def uninstall(network: nn.Module) -> None:
-    for module in network.modules():
-        if is_installed(module):
-            del module.forward
-
-
 def is_installed(module: nn.Module) -> bool:
-    return getattr(vars(module).get("forward"), "__func__", None) is _forward
+    return patches.has(module, Patch.LORA)
 
 
 def _is_supported(module: Any) -> bool:
-    if not hasattr(module, "lora_A") or type(module).__name__ not in WRAPPERS or "forward" in vars(module):
+    if not hasattr(module, "lora_A") or type(module).__name__ not in WRAPPERS or patches.is_replaced(module):
         return False
     base = module.base_layer
     is_known = type(base) is nn.Linear or type(base).__name__ in ("Conv1D", "Linear4bit")
-    is_wrapped = has_foreign_forward(base) or base._forward_hooks or base._forward_pre_hooks
+    is_wrapped = patches.is_replaced(base, besides=(Patch.KERNEL,)) or base._forward_hooks or base._forward_pre_hooks
     has_known_variants = all(dora.is_dora(module, name) for name in module.lora_variant)
     return (is_weight_only_int8(base) or (is_known and not is_wrapped)) and has_known_variants
 
@@ -186,11 +181,6 @@ def _compare_with_peft(layer: Any, autocast: torch.dtype | None) -> None:
                 gradients = torch.autograd.grad(output, inputs, direction.to(output), materialize_grads=True)
             return [output.detach(), *gradients, call(states.detach()[0])]
 
-    expected = compute()
-    layer.forward = MethodType(_forward, layer)
-    try:
-        actual = compute()
-    finally:
-        del layer.forward
-    for ours, theirs in zip(actual, expected, strict=True):
-        require_close(ours, theirs, is_half=autocast is not None or weight.dtype.itemsize < 4)
+    expected = Expected.of(compute, is_half=autocast is not None or weight.dtype.itemsize < 4)
+    with patches.replace_forwards({layer: partial(_forward, layer)}):
+        expected.require(compute())

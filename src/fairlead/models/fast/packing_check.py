@@ -26,12 +26,12 @@ from torch.utils._pytree import tree_leaves
 
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.fast import attention
+from fairlead.models.fast.accuracy import require_close
 from fairlead.models.fast.fast_paths import (
     TOLERANCE,
     MismatchError,
     make_probe_ids,
     probe_mode,
-    require_close,
     require_same_gradients,
 )
 from fairlead.models.fast.forest import Forest
@@ -294,7 +294,7 @@ def _check_function(call: _Call, device: torch.device) -> None:
 
     query *= LARGE_SCORE
     with torch.autocast(device.type, enabled=False):
-        require_close(attend_packed(query, key, value), attend_plainly(query, key, value), is_half=False)
+        require_close(attend_packed(query, key, value), attend_plainly(query, key, value))
 
 
 def _find_own_function(module: nn.Module) -> Callable[..., Any]:

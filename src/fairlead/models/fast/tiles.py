@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from types import MethodType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from fairlead.models.fast.fast_paths import FastPaths, find_failure, probe_mode, require_close
+from fairlead.models import patches
+from fairlead.models.fast.accuracy import Expected
+from fairlead.models.fast.fast_paths import FastPaths, find_failure, probe_mode
+from fairlead.models.patches import Patch
 from fairlead.models.precision import get_compute_dtype
 
 PATH = "tiles"
@@ -25,9 +27,6 @@ PROBE_TOKENS = 8
 CLASS_SUFFIXES = ("MLP", "RMSNorm", "LayerNorm")
 """The modules that compute each token on its own. A mixture of experts has a router, whose loss reads all tokens."""
 
-_WHOLE = "_forward_of_all_tokens"
-"""The attribute with the forward method that the module had before, or None if that was its class's."""
-
 
 def install(network: nn.Module, paths: FastPaths) -> None:
     """Tile the MLPs and norms that are not inside another. Each class is checked when it first gets a long input."""
@@ -35,21 +34,12 @@ def install(network: nn.Module, paths: FastPaths) -> None:
         has_experts = any("expert" in name for name, _ in child.named_modules())
         if not type(child).__name__.endswith(CLASS_SUFFIXES) or has_experts:
             install(child, paths)
-        elif _WHOLE not in vars(child):
-            vars(child)[_WHOLE] = vars(child).get("forward")
-            child.forward = MethodType(partial(_forward, paths), child)
-
-
-def uninstall(network: nn.Module) -> None:
-    for module in network.modules():
-        if _WHOLE in vars(module):
-            del module.forward
-            if (whole := vars(module).pop(_WHOLE)) is not None:
-                module.forward = whole
+        else:
+            patches.install(child, Patch.TILES, partial(_forward, paths))
 
 
 def _forward(paths: FastPaths, module: Any, *args: Any, **kwargs: Any) -> Any:
-    whole = vars(module)[_WHOLE] or partial(type(module).forward, module)
+    whole = patches.get_inner_forward(module, Patch.TILES)
     states = args[0] if len(args) == 1 and not kwargs else None
     # The norms of attention heads get more dimensions, and which of them is the sequence depends on the family.
     is_long = isinstance(states, Tensor) and states.ndim == 3 and states.shape[0] * states.shape[1] > TILE_TOKENS
@@ -81,17 +71,16 @@ def _is_verified(paths: FastPaths, module: nn.Module, whole: Callable[[Tensor], 
 def _compare_with_whole(module: nn.Module, whole: Callable[[Tensor], Tensor], states: Tensor) -> None:
     """Raise unless two tiles give the module's own output, and its gradients for the input and the weights."""
     weights = [weight for weight in module.parameters() if weight.requires_grad]
-    results: list[list[Tensor]] = []
+    is_half = get_compute_dtype(states).itemsize < 4 or any(weight.dtype.itemsize < 4 for weight in module.parameters())
+
+    def differentiate(compute: Callable[[Tensor], Tensor]) -> list[Tensor]:
+        inputs = states[:1, :PROBE_TOKENS].detach().clone().requires_grad_()
+        output = compute(inputs)
+        direction = torch.randn(output.shape, generator=torch.Generator().manual_seed(0), device="cpu").to(output)
+        return [output.detach(), *torch.autograd.grad(output, [inputs, *weights], direction, materialize_grads=True)]
+
     # The hooks hide these tensors from gradient checkpointing and from offloading.
     hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor)
     with probe_mode(module), torch.enable_grad(), hooks:
-        for compute in (partial(_compute_in_tiles, whole, tile_tokens=PROBE_TOKENS // 2), whole):
-            inputs = states[:1, :PROBE_TOKENS].detach().clone().requires_grad_()
-            output = compute(inputs)
-            direction = torch.randn(output.shape, generator=torch.Generator().manual_seed(0), device="cpu").to(output)
-            gradients = torch.autograd.grad(output, [inputs, *weights], direction, materialize_grads=True)
-            results.append([output.detach(), *gradients])
-
-    is_half = get_compute_dtype(states).itemsize < 4 or any(weight.dtype.itemsize < 4 for weight in module.parameters())
-    for actual, expected in zip(*results, strict=True):
-        require_close(actual, expected, is_half=is_half)
+        expected = Expected.of(partial(differentiate, whole), is_half=is_half)
+        expected.require(differentiate(partial(_compute_in_tiles, whole, tile_tokens=PROBE_TOKENS // 2)))

@@ -13,6 +13,7 @@ import torch
 from fairlead.config import ModelSection, QuantizeSection
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import convert_model, count_embeddings, is_encoder, require_supported
+from fairlead.models.backend import Backend
 from fairlead.models.fast.checks import install_fast_paths
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
@@ -56,8 +57,7 @@ class Base:
     """The template that the model was trained with, if known."""
     forest: bool
     """Whether the model supports packed rows. If not, rows must be padded."""
-    way: str = "auto"
-    """The attention backend for packed rows, from `model.attention`."""
+    backend: Backend
     notes: tuple[str, ...] = ()
     start: StartAdapter | None = None
     """The saved adapter that training continues. It is not merged into ``model``."""
@@ -254,10 +254,13 @@ def prepare(
     paths = fast_paths or FastPaths()
     notify = paths.notify
     paths.notify = notes.append
-    install_fast_paths(model, paths, device, way=way, kernel=kernel, place=place)
+    backend = Backend(device, model.dtype if place is None else place.dtype, attention=way, kernels=kernel)
+    install_fast_paths(model, paths, backend, place)
     paths.notify = notify
     model.config.use_cache = False
-    return Base(model, tokenizer, template, paths.allows("packing"), way, tuple(notes), place=place, fast_paths=paths)
+    return Base(
+        model, tokenizer, template, paths.allows("packing"), backend, tuple(notes), place=place, fast_paths=paths
+    )
 
 
 def _resize_embeddings(model: PreTrainedModel, rows: int, seed: int) -> None:

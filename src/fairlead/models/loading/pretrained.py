@@ -17,6 +17,7 @@ from fairlead.models.architecture import get_classifier_class, get_language_mode
 from fairlead.models.fast.gpu_packages import route_by_device
 from fairlead.models.loading import fp8, quantize
 from fairlead.models.precision import get_half_dtype
+from fairlead.utils import devices
 from fairlead.utils.devices import is_out_of_memory
 
 REMOTE_CODE_HINT = "use a model that transformers supports without custom code"
@@ -111,7 +112,7 @@ def read_model(
         fp8.finish_loading(model, origin, dtype if source == origin else None)
     if section is not None and stored is not None:
         quantize.set_compute_dtype(model, quantize.compute_dtype(section, device))
-    elif section is not None and device.type == "cpu":
+    elif section is not None and devices.is_cpu(device):
         _detach_from_file(model)
     elif quantize.is_mxfp4(config):
         model._weight_conversions = []  # Otherwise save_pretrained would write the names of the MXFP4 blocks.

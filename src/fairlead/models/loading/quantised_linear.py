@@ -66,8 +66,11 @@ class QuantisedLinear(nn.Module):
         return state
 
 
-def find_dequantiser(layer: Any, dtype: torch.dtype) -> Callable[[], Tensor] | None:
-    """Return a function that gives the weight [O, I] of a quantised layer, or None for any other module."""
+def find_dequantiser(layer: Any, dtype: torch.dtype) -> Callable[..., Tensor] | None:
+    """Return a function that gives the weight [O, I] of a quantised layer, or None for any other module.
+
+    The function writes the weight to its argument ``out``, if it gets one.
+    """
     if isinstance(layer, QuantisedLinear):
         if layer.bits == 8:
             return partial(dequantise_int8, layer.weight, layer.scales, dtype)
@@ -79,12 +82,14 @@ def find_dequantiser(layer: Any, dtype: torch.dtype) -> Callable[[], Tensor] | N
     return None
 
 
-def _dequantise_4bit(codes: Tensor, state: Any, dtype: torch.dtype) -> Tensor:
+def _dequantise_4bit(codes: Tensor, state: Any, dtype: torch.dtype, out: Tensor | None = None) -> Tensor:
     from bitsandbytes.functional import dequantize_4bit
 
     state = copy.copy(state)
     state.dtype = dtype
-    return dequantize_4bit(codes.view(-1, 1), state)
+    if out is None or out.is_cuda:  # Only the CUDA kernel of bitsandbytes can write to a given tensor.
+        return dequantize_4bit(codes.view(-1, 1), state, out=out)
+    return out.copy_(dequantize_4bit(codes.view(-1, 1), state))
 
 
 def _read_4bit(layer: Any, section: QuantizeSection, device: torch.device, dtype: torch.dtype) -> tuple[Tensor, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import types
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -13,8 +12,11 @@ from torch import Tensor, nn
 
 from fairlead.config import QuantizeSection
 from fairlead.errors import ConfigError, ModelError
+from fairlead.models import patches
 from fairlead.models.loading.fp8 import is_fp8
+from fairlead.models.patches import Patch
 from fairlead.models.precision import get_half_dtype, has_fast_bf16
+from fairlead.utils import devices
 
 CLASSES = ("Linear8bitLt", "Linear4bit")
 
@@ -130,7 +132,7 @@ def multiplies_in_float32(model: Any) -> bool:
 
     This is only known for CPUs. On GPUs, bitsandbytes chooses between kernels by the shape of the input.
     """
-    if model.device.type != "cpu":
+    if not devices.is_cpu(model.device):
         return False
     layers = [module for module in model.modules() if _is_4bit(module)]
     # peft's wrapper has the same class name as the layer that it wraps.
@@ -203,12 +205,12 @@ def _disable_input_quantisation(layer: Any) -> None:
     """
     if layer.weight.CB is not None:
         layer.init_8bit_state()
-    layer.forward = types.MethodType(_forward_int8, layer)
+    patches.install(layer, Patch.INT8, _forward_int8)
 
 
 def is_weight_only_int8(layer: Any) -> bool:
     """Return whether a layer multiplies its unquantised inputs by ``state.CB * state.SCB[:, None] / 127``."""
-    return getattr(layer.forward, "__func__", None) is _forward_int8
+    return patches.has(layer, Patch.INT8)
 
 
 def _forward_int8(layer: Any, states: Tensor) -> Tensor:
@@ -234,8 +236,9 @@ class Int8Linear(torch.autograd.Function):
         return (gradient @ dequantise_int8(codes, scales, gradient.dtype)).to(ctx.dtype), None, None
 
 
-def dequantise_int8(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
-    return codes.to(dtype).mul_((scales / 127)[:, None])
+def dequantise_int8(codes: Tensor, scales: Tensor, dtype: torch.dtype, out: Tensor | None = None) -> Tensor:
+    weight = codes.to(dtype) if out is None else out.copy_(codes)
+    return weight.mul_((scales / 127)[:, None])
 
 
 def run_in_fp32(module: nn.Module, model_dtype: torch.dtype) -> None:

@@ -11,7 +11,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -20,6 +19,7 @@ from fairlead.config import QuantizeSection
 from fairlead.models.loading.quantised_linear import QuantisedLinear
 from fairlead.models.loading.quantize import CLASSES, get_stored_quantisation, is_quantised
 from fairlead.models.lora.targets import find_decoder_layers
+from fairlead.models.patches import replace_forwards
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class _Mover:
         with ExitStack() as stack:
             for module in modules:
                 if type(module).__name__ in CLASSES:
-                    stack.enter_context(patch.object(module, "forward", partial(self._call_quantised, module)))
+                    stack.enter_context(replace_forwards({module: partial(self._call_quantised, module)}))
                     continue
 
                 tables: tuple[Any, ...] = (module._parameters, module._buffers)

@@ -41,6 +41,7 @@ from fairlead.models.lora.targets import (
     is_tied,
     split_fused_name,
 )
+from fairlead.utils import devices
 
 SCORE = "base_model.model.score.weight"
 """The key under which peft saves the head of a sequence classifier in an adapter file."""
@@ -142,7 +143,7 @@ def _cast_input(layer: Any, states: Tensor, dtype: torch.dtype) -> Tensor:
 
     Autocast would cast it back, and each layer would then save its own copy of an input that all of them share.
     """
-    if states.device.type != "meta" and torch.is_autocast_enabled(states.device.type):
+    if not devices.is_meta(states.device) and torch.is_autocast_enabled(states.device.type):
         return states
     return type(layer)._cast_input_dtype(layer, states, dtype)
 

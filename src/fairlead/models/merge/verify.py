@@ -160,7 +160,7 @@ def compute_outputs(model: Any, tokenizer: Any, *, scores: bool, num_texts: int 
 
     # One short text leaves a matmul mostly idle. A causal model does not see padding on the right, so it needs no mask.
     logprobs = list[Tensor]()
-    for batch in batched(rows, TEXTS_PER_PASS, strict=False):
+    for batch in batched(rows, TEXTS_PER_PASS):
         logits = model(input_ids=pad_sequence(list(batch), batch_first=True), **options).logits
         for ids, own in zip(batch, logits, strict=True):
             logprobs.append(-F.cross_entropy(own[: len(ids) - 1].float(), ids[1:], reduction="none"))

@@ -9,20 +9,24 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch import Tensor
 
 from fairlead.images.markers import has_image_ids
-from fairlead.models.fast import attention, experts, lora_layers, tiles
+from fairlead.models import patches
+from fairlead.models.fast import attention
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.fast.forest import Forest
 from fairlead.models.fast.length_groups import compute_by_length
+from fairlead.models.fast.varlen import Varlen
 from fairlead.models.generic import classify, run_model
 from fairlead.models.image_inputs import ImageInputs
 from fairlead.models.lm_head import build_readout, unpack_support
 from fairlead.models.offload import offload_except_shapes
+from fairlead.models.patches import Patch
 from fairlead.models.roles.networks import RoleNetworks
 from fairlead.models.token_outputs import compute_from_hidden, compute_from_logits, compute_kl
 from fairlead.ops.divergence import map_logits
@@ -71,7 +75,7 @@ class Models(RoleNetworks):
         ids = None if self.images else next(filter(has_image_ids, prompts), None)
         if ids is None:
             return
-        self.images = ImageInputs(self.causal, self.tokenizer, self.fast_paths, ids, self._autocast)
+        self.images = ImageInputs(self.causal, self.tokenizer, self.fast_paths, ids, self.backend.autocast)
         if self.forest and not self.fast_paths.allows("packing"):
             self.forest = False
             for network, _ in self._by_role.values():
@@ -139,7 +143,16 @@ class Models(RoleNetworks):
             fields = {"divergence": map_logits(source, compare or (lambda chunk, _: chunk.sum(1)))}
         elif preceding.logits is None:
             hidden = self._cast_for_head(preceding.hidden)
-            fields = compute_from_hidden(network, hidden, targets, needs, temperature, batch.support, uniform=uniform)
+            fields = compute_from_hidden(
+                network,
+                hidden,
+                targets,
+                needs,
+                temperature,
+                batch.support,
+                uniform=uniform,
+                is_compiled=self.compiles_head,
+            )
         else:
             fields = compute_from_logits(preceding.logits, targets, needs, temperature, batch.support)
         if "values" in needs:
@@ -185,7 +198,11 @@ class Models(RoleNetworks):
 
     def autocast(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context in which the backbone computes in the same dtype as in training."""
-        return contextlib.nullcontext() if self._autocast is None else torch.autocast(self.device.type, self._autocast)
+        return (
+            contextlib.nullcontext()
+            if self.backend.autocast is None
+            else torch.autocast(self.device.type, self.backend.autocast)
+        )
 
     def offload_activations(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context in which saved activations move to host memory, if the run offloads them."""
@@ -200,16 +217,16 @@ class Models(RoleNetworks):
     def restore_attention(self) -> None:
         """Permanently restore transformers' attention and peft's layers, before the model is returned to the user."""
         devices.release_optional_memory()
-        tiles.uninstall(self.network)
-        lora_layers.uninstall(self.network)
-        experts.uninstall(self.network)
+        self.stacks = {}
+        self.graphs = {}
+        patches.remove(self.network, Patch.LORA, Patch.EXPERTS, Patch.TILES)
         if self.forest:
             attention.install(self.causal, "auto", self.device, packed=False)
             self.forest = False
 
     def _cast_for_head(self, hidden: Tensor) -> Tensor:
         """Cast the last hidden states to the autocast dtype, so that the head computes in it too."""
-        return hidden if self._autocast is None else hidden.to(self._autocast)
+        return hidden if self.backend.autocast is None else hidden.to(self.backend.autocast)
 
     def _run(self, network: Network, batch: TokenBatch, needs: frozenset[str]) -> _States:
         """Run the backbone alone if that suffices, and the model's own forward method otherwise."""
@@ -218,7 +235,7 @@ class Models(RoleNetworks):
         needs_router_loss = bool(self.router_loss_coef) and torch.is_grad_enabled() and self._role == self.main
 
         def run_own_method(part: TokenBatch, **options: bool) -> Any:
-            inputs = self._build_inputs(network, part) | options
+            inputs = self.build_inputs(network, part) | options
             return run_model(network, last_logits_only=not needs_logits, output_hidden_states=True, **inputs)
 
         def compute_states(part: TokenBatch) -> list[Tensor]:
@@ -240,10 +257,11 @@ class Models(RoleNetworks):
             return compute(batch)
         return compute_by_length(compute, batch)
 
-    def _build_inputs(self, network: Network, batch: TokenBatch) -> dict[str, Any]:
+    def build_inputs(self, network: Network, batch: TokenBatch) -> dict[str, Any]:
+        """Return the arguments that give a network the tokens of a batch, and say what each attends to."""
         inputs: dict[str, Any]
         if self.forest:
-            inputs = build_attention_arguments(batch, self._way, self.fast_paths)
+            inputs = build_attention_arguments(batch, self.backend.attention, self.fast_paths)
         else:
             inputs = {"attention_mask": (batch.subtree_end > 0).long()}
         if self.training and self.embedding_noise:
@@ -252,14 +270,39 @@ class Models(RoleNetworks):
             inputs |= self.build_token_inputs(network, batch.input_ids, inputs["attention_mask"], inputs.get("forest"))
         return inputs
 
-    def run_backbone(self, network: Network, batch: TokenBatch, read: Tensor | None = None) -> Tensor:
-        """Return the last hidden states [B, T, H]. ``read`` is ignored, and accepted for older programs."""
-        inputs = {"position_ids": batch.position_ids, **self._build_inputs(network, batch)}
-        frozen_layers = contextlib.nullcontext()
-        if self.frozen_layers is not None and self._role != "reward":
-            frozen_layers = self.frozen_layers.skipping(network, batch)
-        with frozen_layers:
+    def run_backbone(self, network: Network, batch: TokenBatch) -> Tensor:
+        """Return the last hidden states [B, T, H]."""
+        if self._can_replay(network, batch):
+            return self.graphs[network].run(partial(self._run_padded, network), batch, self.active_adapter)
+
+        inputs = {"position_ids": batch.position_ids, **self.build_inputs(network, batch)}
+        with self._use_stack(network), self._skip_frozen_layers(network, batch):
             return self.get_backbone(network)(use_cache=False, **inputs).last_hidden_state
+
+    def _can_replay(self, network: Network, batch: TokenBatch) -> bool:
+        """A graph holds the activations of a whole pass, and it reads nothing but the tokens of one row."""
+        if network not in self.graphs or not self.fast_paths.allows(attention.PATH):
+            return False
+        saves_memory = self.uses_checkpointing or self.uses_tiles or self.offloads_activations
+        has_other_inputs = self.images is not None or self.frozen_layers is not None or self.embedding_noise > 0
+        num_rows, length = batch.input_ids.shape
+        return not (saves_memory or has_other_inputs) and num_rows == 1 and length <= self.graphs[network].max_tokens
+
+    def _run_padded(self, network: Network, input_ids: Tensor, position_ids: Tensor, plan: Varlen) -> Tensor:
+        inputs = {"input_ids": input_ids, "position_ids": position_ids, **attention.pass_forest(plan)}
+        with self._use_stack(network):
+            return self.get_backbone(network)(use_cache=False, **inputs).last_hidden_state
+
+    def _use_stack(self, network: Network) -> contextlib.AbstractContextManager[None]:
+        # Tiles call the projections again in the backward pass, when their groups no longer have the factors.
+        if network not in self.stacks or self.uses_tiles or torch.is_inference_mode_enabled():
+            return contextlib.nullcontext()
+        return self.stacks[network].use(self.active_adapter)
+
+    def _skip_frozen_layers(self, network: Network, batch: TokenBatch) -> contextlib.AbstractContextManager[None]:
+        if self.frozen_layers is None or self._role == "reward":
+            return contextlib.nullcontext()
+        return self.frozen_layers.skipping(network, batch)
 
     def _add_noise(self, embedded: Tensor, batch: TokenBatch) -> Tensor:
         """Add NEFTune's uniform noise, bounded by alpha / sqrt(sequence length * H), to the embeddings [B, T, H]."""
@@ -281,5 +324,4 @@ def _find_targets(batch: TokenBatch) -> list[Tensor]:
     """
     host = batch.host or batch
     rows, columns = host.loss_mask.nonzero(as_tuple=True)
-    device = batch.input_ids.device
-    return [indices.to(device, non_blocking=devices.has_streams(device)) for indices in (rows, columns)]
+    return [devices.send(indices, batch.input_ids.device) for indices in (rows, columns)]

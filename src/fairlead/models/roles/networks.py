@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import torch
@@ -11,8 +12,10 @@ from torch import Tensor, nn
 
 from fairlead.config import AdapterSection
 from fairlead.errors import FairleadError, ModelError, describe_error
+from fairlead.models import patches
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
-from fairlead.models.fast import experts, kernels, lora_layers, tiles
+from fairlead.models.fast import experts, lora_layers, tiles
+from fairlead.models.fast.fast_paths import COMPILED_LAYERS, JOINED_PROJECTIONS
 from fairlead.models.heads import RewardHeads, ScalarHead
 from fairlead.models.loading.load import Base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
@@ -20,6 +23,7 @@ from fairlead.models.loading.quantize import multiplies_in_float32
 from fairlead.models.lora.adapters import StartAdapter, activate, get_adapter_parameters
 from fairlead.models.lora.targets import exclude_expert_names, find_target_parameters
 from fairlead.models.offload import collect_weight_shapes
+from fairlead.models.patches import Patch
 from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import role_layout, role_notes
 from fairlead.models.roles.role_layout import RoleLayout, ValueTrunk
@@ -31,6 +35,12 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from fairlead.models.architecture import Network
+    from fairlead.models.fast.layer_stack import LayerStack
+    from fairlead.models.fast.pass_graphs import PassGraphs
+
+
+SUSPECT_PATHS = (COMPILED_LAYERS, "compiled_attention", JOINED_PROJECTIONS, "kernels")
+"""The fast paths that are given up one by one if a pass fails, the likeliest cause first."""
 
 
 class RoleNetworks(nn.Module):
@@ -104,7 +114,11 @@ class RoleNetworks(nn.Module):
         self.fast_paths = base.fast_paths
         self.is_encoder = is_encoder(base.model.config)
         self.batch_limits = BatchLimits(self.fall_back)
-        self._suspect_paths = ["compiled_attention", "kernels"]
+        self._suspect_paths = list(SUSPECT_PATHS)
+        self.stacks: dict[Network, LayerStack] = {}
+        self.graphs: dict[Network, PassGraphs] = {}
+        self.compiles_head = False
+        """These three are the fast paths that `install_pass_paths` has checked."""
         self.router_loss_coef = get_router_loss_coef(base.model.config)
         self.quantize = base.quantize
         self.offloads_activations = offload_activations
@@ -115,11 +129,10 @@ class RoleNetworks(nn.Module):
         """NEFTune's alpha, which scales the noise that is added to the embeddings during training."""
         self.shared_reward = reward
         self._value_trunk = value_trunk
-        self._autocast = autocast
+        self.backend = replace(base.backend, autocast=autocast)
         self._role = ""
-        self._way = base.way
         self.place = base.place
-        dtype = torch.promote_types(base.model.dtype if base.place is None else base.place.dtype, torch.float32)
+        dtype = torch.promote_types(self.backend.dtype, torch.float32)
         self.heads, self.reward_heads = role_layout.build_heads(base, self.roles, layout, reward_heads, dtype, seed)
         networks = role_layout.build(base, roles, self.main, layout, dtype=dtype, seed=seed)
         self.network = networks.main
@@ -133,7 +146,7 @@ class RoleNetworks(nn.Module):
         self.notes = role_notes.describe(networks, base, layout, roles)
         """A description of each role, for the manifest."""
         self._by_role = {role: self._locate_role(role, networks) for role in self.roles}
-        self._prepare_layers(base, disables_dropout=compared)
+        self._prepare_layers(disables_dropout=compared)
         self.uses_tiles = False
         self.uses_checkpointing = False
         if gradient_checkpointing:
@@ -147,17 +160,16 @@ class RoleNetworks(nn.Module):
             )
         self.train()
 
-    def _prepare_layers(self, base: Base, *, disables_dropout: bool) -> None:
+    def _prepare_layers(self, *, disables_dropout: bool) -> None:
         """Remove needless dropout and casts, and install the fast paths of adapters and experts."""
         if disables_dropout:
             role_layout.disable_dropout(self)
-        if self._autocast is not None:
+        if self.backend.autocast is not None:
             role_layout.disable_input_casting(self)
 
-        dtype = base.model.dtype if base.place is None else base.place.dtype
         if self.is_peft:
-            lora_layers.install(self, self.fast_paths, self._autocast)
-        needs_casts = self._autocast is not None and dtype == torch.float32
+            lora_layers.install(self, self.fast_paths, self.backend.autocast)
+        needs_casts = self.backend.autocast is not None and self.backend.dtype == torch.float32
         experts.install(self, self.fast_paths, self.device, needs_casts=needs_casts)
 
     @property
@@ -177,7 +189,7 @@ class RoleNetworks(nn.Module):
 
     def disable_tiling(self) -> None:
         self.uses_tiles = False
-        tiles.uninstall(self)
+        patches.remove(self, Patch.TILES)
 
     def enable_offloading(self) -> None:
         self.offloads_activations = True
@@ -247,14 +259,14 @@ class RoleNetworks(nn.Module):
     @property
     def multiplies_in(self) -> torch.dtype | None:
         """The autocast dtype of the backbone, or None if it computes in the dtype of its weights."""
-        return self._autocast
+        return self.backend.autocast
 
     @property
     def full_precision(self) -> bool:
         """Whether the outputs are independent of the batch layout, up to fp32 rounding."""
         if self.quantize is not None and not multiplies_in_float32(self.causal):
             return False
-        is_exact = self._autocast is None and torch.get_float32_matmul_precision() == "highest"
+        is_exact = self.backend.autocast is None and torch.get_float32_matmul_precision() == "highest"
         return is_exact and self.causal.dtype in (torch.float32, torch.float64)
 
     def embeddings(self) -> set[nn.Parameter]:
@@ -270,14 +282,14 @@ class RoleNetworks(nn.Module):
         """Count all parameters and the trainable ones. Both counts include the heads, which are also listed."""
         networks = [self.heads, self.network, *([] if self.value is None else [self.value])]
         return {
-            "total": sum({id(p): n for network in networks for p, n in _count_weights(network)}.values()),
+            "total": sum({id(p): n for network in networks for p, n in count_weights(network)}.values()),
             "trainable": sum(p.numel() for p in self.trainable.values()),
             "heads": {role: sum(p.numel() for p in head.parameters()) for role, head in self.heads.items()},
         }
 
     def count_copy_bytes(self) -> int:
         """Return the size of an unquantised copy of the main network in the dtype that it multiplies in."""
-        counts = dict(_count_weights(self.causal))
+        counts = dict(count_weights(self.causal))
         return sum(counts.values()) * (self.multiplies_in or self.causal.dtype).itemsize
 
     def list_replicated(self) -> set[nn.Parameter]:
@@ -374,28 +386,38 @@ class RoleNetworks(nn.Module):
         """Return the language model of the active role, with its adapter enabled. Samplers decode with it."""
         return self._by_role[self._role][0] if self._role else self.causal
 
+    @property
+    def active_adapter(self) -> str | None:
+        """The name of the adapter with which `active_network` computes."""
+        network, adapter = self._by_role[self._role or self.main]
+        # A separate network has at most one adapter, which is named after its role.
+        return adapter if network is self.causal else self._role
+
     def fall_back(self, error: Exception) -> bool:
         """After a failed pass, disable the next GPU kernel that may have caused it. Return whether to try again."""
-        if (
-            isinstance(error, FairleadError)
-            or devices.is_out_of_memory(error)
-            or not devices.has_cuda_kernels(self.device)
-        ):
+        uses_kernels = devices.has_cuda_kernels(self.device) or self.backend.compiles
+        if isinstance(error, FairleadError) or devices.is_out_of_memory(error) or not uses_kernels:
             return False
-        name = next((name for name in self._suspect_paths if name in self.fast_paths.as_dict()), None)
+        # Attention may have disabled itself in the middle of the pass, which must then be repeated too.
+        decisions = self.fast_paths.as_dict().items()
+        active = {name for name, path in decisions if path["used"] or name == "compiled_attention"}
+        name = next(filter(active.__contains__, self._suspect_paths), None)
         if name is None:
             return False
+
         self._suspect_paths.remove(name)
         self.fast_paths.disable(name, describe_error(error))
+        if name != "compiled_attention":
+            self.stacks = {}
+            self.compiles_head = False
+            for graphs in self.graphs.values():
+                graphs.release()
         if name == "kernels":
-            tiles.uninstall(self)  # They wrap the kernels.
-            kernels.uninstall(self)
-            if self.uses_tiles:
-                self.enable_tiling()
+            patches.remove(self, Patch.KERNEL)
         return True
 
 
-def _count_weights(network: nn.Module) -> Iterator[tuple[nn.Parameter, int]]:
+def count_weights(network: nn.Module) -> Iterator[tuple[nn.Parameter, int]]:
     """Yield each parameter and its number of weights. A 4-bit parameter stores two weights per byte."""
     for module in network.modules():
         for parameter in module.parameters(recurse=False):

@@ -35,6 +35,7 @@ from fairlead.models.lora.adapters import (
 )
 from fairlead.models.lora.targets import find_decoder_layers, find_target_parameters
 from fairlead.types import ReferenceUse
+from fairlead.utils import devices
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -309,7 +310,7 @@ def _load_reward_backbone(network: Network, start: RewardWeights, base: Base) ->
     """
     folder = start.folder
     hint = "set ppo.value.init_from=policy, or train the reward model from the policy's model"
-    if base.model.device.type == "meta":
+    if devices.is_meta(base.model.device):
         return None
     if load_tokenizer(str(folder)).get_vocab() != base.tokenizer.get_vocab():
         raise ModelError(

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,8 +11,9 @@ import torch
 from torch import Tensor
 
 from fairlead.errors import describe_error
+from fairlead.models.backend import Backend
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.utils.devices import has_streams
+from fairlead.utils import devices
 
 PATH = "cuda_graphs"
 CAPTURE_AFTER = 4
@@ -77,7 +76,7 @@ class StepGraphs:
 
     def _capture(self, shape: Hashable, step: Step, tokens: Tensor, positions: Tensor) -> Tensor:
         """Run the step, and then record it. A capture executes nothing."""
-        with _forbid_synchronisation():  # It would abort the capture, which is harder to recover from.
+        with devices.forbid_synchronisation():  # It would abort the capture, which is harder to recover from.
             result = step(tokens, positions)
         graph = torch.cuda.CUDAGraph()
         tokens = tokens.clone()
@@ -89,22 +88,13 @@ class StepGraphs:
         return result
 
 
-def can_capture(network: Any, device: torch.device) -> bool:
+def can_capture(network: Any, backend: Backend) -> bool:
     """Return whether graphs are worth trying.
 
     A replay skips the Python code of hooks, with which FSDP gathers weights. Fairlead's own hooks only cast tensors,
     which a graph records.
     """
     hooks = (hook for module in network.modules() for hook in module._forward_pre_hooks.values())
-    return has_streams(device) and all(getattr(hook, "__module__", "").startswith("fairlead.models.") for hook in hooks)
-
-
-@contextmanager
-def _forbid_synchronisation() -> Iterator[None]:
-    previous = torch.cuda.get_sync_debug_mode()
-    with warnings.catch_warnings(action="ignore"):  # torch warns that this mode is a prototype.
-        torch.cuda.set_sync_debug_mode("error")
-        try:
-            yield
-        finally:
-            torch.cuda.set_sync_debug_mode(previous)
+    return backend.captures_graphs and all(
+        getattr(hook, "__module__", "").startswith("fairlead.models.") for hook in hooks
+    )

@@ -15,7 +15,8 @@ from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.attention import build_attention_arguments, get_cache_argument
 from fairlead.models.lm_head import LogitTransform, last_logits
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.kv_cache import STEPS, Place, create_decoding_cache, get_key_span
+from fairlead.rollout.engines.kv_cache import Place, create_decoding_cache, get_key_span
+from fairlead.utils import devices
 
 
 class Reader:
@@ -32,7 +33,7 @@ class Reader:
         lengths = torch.tensor([len(ids) for ids in prompts], device=self._device)
         self._width = max(map(len, prompts))
         self._capacity = self._width + length
-        self._step = STEPS.get(self._device.type, 1) if models.forest else 1
+        self._step = models.backend.key_multiple if models.forest else 1
         index = torch.arange(1 - self._step, self._capacity, device=self._device)
         self._padding = self._width - lengths
         self._mask = (index >= self._padding[:, None])[owner]
@@ -44,7 +45,7 @@ class Reader:
 
     def prompts(self) -> Tensor:
         """Return the logits [R, V] after each row's prompt. Each distinct prompt is computed once."""
-        by_segments = self._models.forest and self._device.type == "cpu"
+        by_segments = self._models.forest and devices.is_cpu(self._device)
         hidden = self._packed_prompts() if by_segments else self._padded_prompts()
         return last_logits(self._network, hidden, self._form)[self._owner]
 

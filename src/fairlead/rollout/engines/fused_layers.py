@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fairlead.models import patches
 from fairlead.models.fast.attention import NAME, get_cache_argument
 from fairlead.models.fast.kernels import get_forward_code, is_gated_mlp, supports_rotary_kernel
 from fairlead.ops.attention import decode
@@ -30,8 +31,8 @@ from fairlead.rollout.engines.packed_linear import (
     is_linear,
     is_packable,
     is_tiled,
+    is_too_large,
     merge_lora_weights,
-    replace_forwards,
 )
 from fairlead.rollout.engines.slots import PromptWriter
 
@@ -55,9 +56,9 @@ def fuse_for_decoding(
     implementation = network.config.get_text_config()._attn_implementation
     fits = is_packable if dtype is None else _is_linear_or_quantised
     layers = [module for module in network.modules() if is_fusible(module, implementation, fits)]
-    with replace_forwards(
-        {m: FusedDecoderLayer(m, dtype, frozen, cast) for m in layers}, network if dtype is None else None
-    ):
+    if dtype is None and is_too_large(network):
+        layers = []
+    with patches.replace_forwards({layer: FusedDecoderLayer(layer, dtype, frozen, cast) for layer in layers}):
         yield
 
 
@@ -67,7 +68,7 @@ def fuse_first_layer(network: Any, dtype: torch.dtype | None) -> AbstractContext
     layers = islice((m for m in network.modules() if is_fusible(m, implementation, _is_linear_or_quantised)), 1)
     compute_dtype = dtype or network.dtype
     frozen = FrozenWeights() if _decodes_int8_from_copies(network, compute_dtype) else None
-    return replace_forwards({layer: FusedDecoderLayer(layer, compute_dtype, frozen) for layer in layers}, None)
+    return patches.replace_forwards({layer: FusedDecoderLayer(layer, compute_dtype, frozen) for layer in layers})
 
 
 def _decodes_int8_from_copies(network: Any, dtype: torch.dtype) -> bool:
@@ -84,7 +85,7 @@ def is_fusible(layer: Any, implementation: str, fits: Callable[[Any], bool] = is
 
     ``implementation`` is the model's attention implementation, and ``fits`` checks each linear layer.
     """
-    if implementation != NAME or "forward" in vars(layer) or not all(hasattr(layer, part) for part in PARTS):
+    if implementation != NAME or patches.is_replaced(layer) or not all(hasattr(layer, part) for part in PARTS):
         return False
     attention = layer.self_attn
     mlp = layer.mlp

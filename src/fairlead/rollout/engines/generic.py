@@ -13,7 +13,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from fairlead.models.architecture import accepts_argument
-from fairlead.models.fast.fast_paths import computes_in_half, find_failure, make_probe_ids, probe_mode, require_close
+from fairlead.models.fast.accuracy import ERROR_MULTIPLE, MIN_HALF_ERROR, Expected, computes_in_half, require_close
+from fairlead.models.fast.fast_paths import find_failure, make_probe_ids, probe_mode
 from fairlead.models.generic import compute_logits, run_model, widen
 from fairlead.models.roles import Models
 from fairlead.rollout.engines import cuda_graphs
@@ -167,8 +168,8 @@ def allows_continuous_batching(models: Models, network: Any) -> bool:
 
 def allows_cuda_graphs(models: Models, network: Any) -> bool:
     """Return whether `SlotDecoder` replays its steps. Call this inside `decoding`, with the layers that it prepares."""
-    if not cuda_graphs.can_capture(network, models.device):
-        if cuda_graphs.has_streams(models.device) and models.fast_paths.allows(cuda_graphs.PATH):
+    if not cuda_graphs.can_capture(network, models.backend):
+        if models.backend.captures_graphs and models.fast_paths.allows(cuda_graphs.PATH):
             models.fast_paths.disable(cuda_graphs.PATH, "the model is sharded or has hooks, which a replay would skip")
         return False
     return models.fast_paths.check(cuda_graphs.PATH, partial(_check_graphs, models, network))
@@ -187,7 +188,11 @@ def _check_kept_cache(models: Models, network: Any) -> None:
     decoder.start(deque([Request(0, whole.prompt[:3])]))
     decoder.park(0, 3)
     actual = decoder.step(ids[:1], {0}, deque([whole]))
-    require_close(actual, SlotDecoder(models, network, 1, 8).start(deque([whole])), is_half=not models.full_precision)
+
+    def read_whole() -> Tensor:
+        return SlotDecoder(models, network, 1, 8).start(deque([whole]))
+
+    Expected.of(read_whole, is_half=not models.full_precision).require(actual)
 
 
 def _check_graphs(models: Models, network: Any) -> None:
@@ -199,7 +204,9 @@ def _check_graphs(models: Models, network: Any) -> None:
         decoder.start(deque(Request(item, (token,)) for item, token in enumerate(ids[0].tolist())))
         results.append(torch.stack([decoder.step(tokens, (), deque()) for tokens in ids[1:]][-2:]))
     torch.clear_autocast_cache()  # Rounds keep their own copies of the weights.
-    require_close(*results, is_half=not models.full_precision)
+
+    replayed, launched = results
+    require_close(replayed, launched, ERROR_MULTIPLE * MIN_HALF_ERROR)  # Both have run the same kernels.
 
 
 def _check_slot_decoder(models: Models, network: Any) -> None:
@@ -208,15 +215,12 @@ def _check_slot_decoder(models: Models, network: Any) -> None:
     first, second, third = map(tuple, ids.tolist())
     waiting = deque([Request(0, first), Request(1, second[:2]), Request(2, third[:2])])
     with probe_mode(network):
-        with models.plain_attention(), models.autocast():
-            logits = compute_logits(network, ids)
+        expected = _expect_logits(models, network, ids, rows=[0, 1, 2, 1], columns=[2, 1, 1, 2])
         with _fuse_as_decoding_does(models, network):
             decoder = SlotDecoder(models, network, 2, 4)
             after_prompts = decoder.start(waiting)
             after_token = decoder.step(ids[:2, 2], {0}, waiting)
-    expected = torch.stack([logits[0, 2], logits[1, 1], logits[2, 1], logits[1, 2]])
-    is_half = models.multiplies_in is not None or computes_in_half(network)
-    require_close(torch.cat([after_prompts, after_token]), expected, is_half=is_half)
+    expected.require(torch.cat([after_prompts, after_token]))
 
 
 def _check_reader(factory: ReaderFactory, models: Models, network: Any) -> None:
@@ -224,16 +228,20 @@ def _check_reader(factory: ReaderFactory, models: Models, network: Any) -> None:
     ids = make_probe_ids(network, 8).view(2, 4)
     as_tensor = partial(torch.tensor, device=models.device)
     with probe_mode(network):
-        with models.plain_attention(), models.autocast():
-            logits = compute_logits(network, ids)
+        expected = _expect_logits(models, network, ids, rows=[0, 1, 1, 0], columns=[2, 1, 2, 3])
         with _fuse_as_decoding_does(models, network) if factory is Reader else models.plain_attention():
             reader = factory(models, network, [ids[0, :3].tolist(), ids[1, :2].tolist()], as_tensor([0, 0, 1]), 2)
             after_prompts = reader.prompts()[1:]
             reader.keep(as_tensor([2, 1]))
             after_token = reader.next(torch.stack([ids[1, 2], ids[0, 3]]))
-    expected = torch.stack([logits[0, 2], logits[1, 1], logits[1, 2], logits[0, 3]])
+    expected.require(torch.cat([after_prompts, after_token]))
+
+
+def _expect_logits(models: Models, network: Any, ids: Tensor, *, rows: list[int], columns: list[int]) -> Expected:
+    """Return the logits of a plain forward pass over ``ids`` [B, T], at some of its positions."""
     is_half = models.multiplies_in is not None or computes_in_half(network)
-    require_close(torch.cat([after_prompts, after_token]), expected, is_half=is_half)
+    with models.plain_attention(), models.autocast():
+        return Expected.of(lambda: compute_logits(network, ids)[rows, columns], is_half=is_half)
 
 
 def _fuse_as_decoding_does(models: Models, network: Any) -> AbstractContextManager[None]:

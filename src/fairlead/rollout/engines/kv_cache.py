@@ -15,12 +15,6 @@ Place = Callable[[Tensor], Tensor]
 """Maps the keys or values of the prompts to those of the rows [rows, heads, width, D], padded on the left."""
 
 
-STEPS = {"cuda": 128, "mps": 128}
-"""For each device type, the number of keys passed to attention is a multiple of this. GPU kernels are planned per
-shape, and they copy masks of odd lengths. MPS keeps memory for every shape that it has seen.
-"""
-
-
 def get_key_span(used: int, step: int) -> slice:
     """Return the slice of the ``used`` keys, extended on the left by empty positions to a multiple of ``step``."""
     end = step - 1 + used

@@ -15,6 +15,7 @@ from fairlead.models.architecture import get_lm_head
 from fairlead.models.loading.quantised_linear import find_dequantiser
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.roles import Models
+from fairlead.utils import devices
 
 
 def save_config(models: Models, folder: Path) -> None:
@@ -34,7 +35,7 @@ def _needs_separate_head(models: Models) -> bool:
     It does if the head has an adapter, and on CPUs, where vLLM packs a tied head only once.
     """
     with models.use("policy"):
-        return hasattr(models.active_network().get_output_embeddings(), "lora_A") or models.device.type == "cpu"
+        return hasattr(models.active_network().get_output_embeddings(), "lora_A") or devices.is_cpu(models.device)
 
 
 def merge_policy_weights(models: Models) -> dict[str, Tensor]:

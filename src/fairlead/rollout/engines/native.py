@@ -248,7 +248,7 @@ def decoding(models: Models, role: str) -> Iterator[Any]:
         try:
             with ExitStack() as stack:
                 stack.enter_context(hold_dora_scales(network))
-                dtype = models._autocast or network.dtype
+                dtype = models.multiplies_in or network.dtype
                 # These checks need the layers as they are.
                 if not allows_continuous_batching(models, network) and choose_reader(models, network) is not Reader:
                     stack.enter_context(models.plain_attention())
@@ -263,7 +263,7 @@ def decoding(models: Models, role: str) -> Iterator[Any]:
                 cast: Cast = Tensor.to
                 # What outlives the block would keep gathered weights in memory.
                 keeps_weights = not models.shards.is_sharded
-                if keeps_weights and can_capture(network, models.device):
+                if keeps_weights and can_capture(network, models.backend):
                     memory = _STATIC_MEMORY.setdefault(models, StaticMemory(models.fast_paths, models.device))
                     stack.enter_context(memory.use(network))
                     cast = memory.weights.cast

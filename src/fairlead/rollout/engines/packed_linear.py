@@ -16,13 +16,16 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fairlead.models import patches
 from fairlead.models.architecture import is_multimodal, list_other_modalities
-from fairlead.models.fast import dora, kernels, lora_layers
+from fairlead.models.fast import dora, lora_layers
 from fairlead.models.loading.quantize import is_weight_only_int8
+from fairlead.models.patches import Patch
 from fairlead.ops import onednn
 from fairlead.ops.half_precision import add_to_product
 from fairlead.rollout.engines.frozen_weights import FrozenWeights, Matmul
 from fairlead.rollout.engines.quantised_linear import build_tiled_matmul, can_tile
+from fairlead.utils import devices
 
 Cast = Callable[[Tensor, torch.dtype], Tensor]
 
@@ -53,28 +56,9 @@ def prepack_linears(network: Any, frozen: FrozenWeights | None = None) -> Iterat
 
     # A LoRA layer passes a prompt to its parts as plain rows, which would be taken for decoding and cost a copy.
     parts = {part for layer in layers for part in layer.modules() if part is not layer}
-    with replace_forwards({layer: _PackedForward(layer, frozen) for layer in layers if layer not in parts}, network):
+    packed = [] if is_too_large(network) else [layer for layer in layers if layer not in parts]
+    with patches.replace_forwards({layer: _PackedForward(layer, frozen) for layer in packed}):
         yield
-
-
-@contextmanager
-def replace_forwards(forwards: dict[Any, Any], network: Any) -> Iterator[None]:
-    """Temporarily replace the forward methods of modules.
-
-    Pass ``network`` if the replacements copy its weights: nothing is replaced if it is larger than `MAX_BYTES`.
-    """
-    if network is not None and is_too_large(network):
-        forwards = {}
-    earlier = {module: module.forward for module in forwards if "forward" in vars(module)}
-    for module, forward in forwards.items():
-        module.forward = forward
-    try:
-        yield
-    finally:
-        for module in forwards:
-            del module.forward
-        for module, forward in earlier.items():
-            module.forward = forward
 
 
 def is_too_large(network: Any) -> bool:
@@ -114,7 +98,7 @@ def is_tiled(module: Any, dtype: torch.dtype) -> bool:
 
 
 def _has_unknown_forward(module: Any) -> bool:
-    return kernels.has_foreign_forward(module) and not lora_layers.is_installed(module)
+    return patches.is_replaced(module, besides=(Patch.KERNEL, Patch.LORA))
 
 
 def _has_plain_lora(module: Any, class_name: str) -> bool:
@@ -147,7 +131,7 @@ class _PackedForward:
 
 
 def is_packable(module: Any) -> bool:
-    return is_linear(module) and module.weight.device.type == "cpu" and module.weight.dtype == torch.float32
+    return is_linear(module) and devices.is_cpu(module.weight.device) and module.weight.dtype == torch.float32
 
 
 def merge_lora_weights(module: Any) -> tuple[Tensor, Tensor | None]:

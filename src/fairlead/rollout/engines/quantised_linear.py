@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from fairlead.models import patches
 from fairlead.ops import onednn
 
 TILE_ELEMENTS = 1 << 20
@@ -20,7 +21,7 @@ TILE_ELEMENTS = 1 << 20
 
 def can_tile(layer: Any, dtype: torch.dtype) -> bool:
     """Return whether this is a 4-bit layer that computes in float32 on a CPU, and whose rows are whole blocks."""
-    if type(layer).__name__ != "Linear4bit" or "forward" in vars(layer):
+    if type(layer).__name__ != "Linear4bit" or patches.is_replaced(layer):
         return False
     weight = layer.weight
     if not weight.is_cpu or weight.dtype != torch.uint8 or weight.quant_state is None:

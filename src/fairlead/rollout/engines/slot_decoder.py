@@ -25,7 +25,6 @@ from fairlead.ops.attention import build_prompt_mask
 from fairlead.rollout.engines.controls import Controls
 from fairlead.rollout.engines.cuda_graphs import StepGraphs
 from fairlead.rollout.engines.grammars import Grammar
-from fairlead.rollout.engines.kv_cache import STEPS
 from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.slots import (
     BAND,
@@ -40,6 +39,7 @@ from fairlead.rollout.engines.slots import (
 )
 from fairlead.rollout.engines.static_memory import StaticMemory
 from fairlead.types import Sampling
+from fairlead.utils import devices
 
 LOOKAHEAD = 4
 """Waiting prompts are computed ahead in groups, one for every this many slots, since each pass reads all weights."""
@@ -129,7 +129,7 @@ class SlotDecoder:
         self._network = network
         self.device = models.device
         self._form = LogitTransform.of(network.config)
-        self._multiple = STEPS.get(self.device.type, 1)
+        self._multiple = models.backend.key_multiple
         self._num_layers = network.config.get_text_config().num_hidden_layers
         self._num_slots = num_slots
         size = (self._num_layers, num_slots, round_up(capacity, self._multiple))
@@ -308,8 +308,8 @@ class SlotDecoder:
         """Write the keys of prompt ``owners[i]`` to slot i of ``cache``, and return each prompt's last hidden state."""
         width = max(map(len, prompts))
         rows = torch.tensor(owners, device=self.device)
-        if (
-            self._multiple == 1 and self.device.type == "cpu"
+        if self._multiple == 1 and devices.is_cpu(
+            self.device
         ):  # One row without padding, in which a shared prefix is computed once.
             trees = [Tree(prompt, ()) for prompt in prompts]
             batch = token_batch(trees, packed=True, pad_id=0)

@@ -16,11 +16,10 @@ from torch import Tensor
 from fairlead.models.fast.fast_paths import MismatchError
 from fairlead.models.precision import get_compute_dtype
 from fairlead.ops.attention import decode
+from fairlead.utils import devices
 
 BAND = 8
 """On a CPU, attention is bound by reading keys, so each band of this many slots reads only up to its longest row."""
-SLOW_INDEX_COPY = ("mps",)
-"""On these devices, `index_copy_` scans the whole cache in older versions of torch."""
 MIN_SAVED_BYTES = 1 << 19
 """A band gets its own attention call only if that saves reading this much per layer."""
 
@@ -212,7 +211,7 @@ class DecodingStep:
         _, num_heads, _, size = cached.shape
         places = self._get_places(num_heads)
         new = new.to(cached.dtype).reshape(-1, size)
-        if cached.device.type in SLOW_INDEX_COPY:
+        if devices.has_slow_index_copy(cached.device):
             cached.view(-1, size)[places] = new
         else:
             cached.view(-1, size).index_copy_(0, places, new)

@@ -199,7 +199,7 @@ class VllmSampler:
         """Return whether the candidate tokens must be read from the log-probabilities, as on CPUs, where vLLM
         returns no sampling mask.
         """
-        return is_truncated(sampling) and self._models.device.type == "cpu"
+        return is_truncated(sampling) and devices.is_cpu(self._models.device)
 
     def _response(self, output: Any, sampling: Sampling) -> SampledTokens:
         response = truncate_at_stop(self.renderer, sampling, list(output.token_ids), sampling.max_new_tokens)
@@ -240,10 +240,10 @@ class _Engine:
         self.length = length
         self.has_masks = has_masks
         self.sleeps = sleeps
-        dtype = models._autocast or models.causal.dtype
+        dtype = models.multiplies_in or models.causal.dtype
         device = models.device
         options: dict[str, Any] = {}
-        if device.type == "cpu":
+        if devices.is_cpu(device):
             options["kv_cache_memory_bytes"] = _cache_size(models.causal.config, rows, length, dtype)
         share = choose_vllm_share(memory_share, models.count_copy_bytes(), devices.read_memory(device)[1])
         is_rank = int(os.environ.get("WORLD_SIZE", "1")) > 1
@@ -380,7 +380,7 @@ def _preserve_process_state() -> Iterator[None]:
 
 def choose_max_logprobs(device: torch.device) -> int:
     """Only a CPU needs other tokens' log-probabilities. On a GPU, vLLM takes the memory for them from its cache."""
-    return -1 if device.type == "cpu" else 0
+    return -1 if devices.is_cpu(device) else 0
 
 
 def _cache_size(config: Any, rows: int, length: int, dtype: torch.dtype) -> int:

@@ -38,7 +38,7 @@ class GroupJudge:
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
         texts = list(map(self._judge.describe, rollouts))
         by_prompt = groupby(range(len(rollouts)), key=lambda index: _identify_prompt(rollouts[index]))
-        groups = [group for _, indices in by_prompt for group in batched(indices, self._size, strict=False)]
+        groups = [group for _, indices in by_prompt for group in batched(indices, self._size)]
         # Equal responses are shown once, so that their position cannot give them different scores.
         shown = {group: _shuffle(sorted({texts[index] for index in group})) for group in groups}
         shown = {group: distinct for group, distinct in shown.items() if len(distinct) > 1}

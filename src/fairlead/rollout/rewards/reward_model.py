@@ -22,6 +22,7 @@ from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.errors import DataError, ModelError, TrainingError
 from fairlead.images.markers import has_image_ids, list_digests
 from fairlead.models.architecture import get_max_positions, is_encoder
+from fairlead.models.backend import Backend
 from fairlead.models.fast import attention
 from fairlead.models.fast.checks import install_fast_paths
 from fairlead.models.fast.fast_paths import FastPaths
@@ -53,6 +54,7 @@ from fairlead.types import (
     build_response,
     list_turns,
 )
+from fairlead.utils import devices
 
 PromptAndResponse = tuple[Conversation | Prompt, Response]
 """A prompt and a response to it."""
@@ -202,7 +204,7 @@ class ClassifierReward(ModelReward):
         self._paths = FastPaths()
         self._images: ImageInputs | None = None
         self._attention = read_run_settings(origin, device).attention
-        install_fast_paths(model, self._paths, device, way=self._attention, kernel="none")
+        install_fast_paths(model, self._paths, Backend(device, model.dtype, attention=self._attention, kernels="none"))
         packed = self._paths.allows("packing")
         super().__init__(origin, model.config, packed=packed, heads=heads, options=options, budget=budget)
 
@@ -385,7 +387,7 @@ def load_classifier(source: str, device: torch.device) -> tuple[str, Any]:
 
 def classifier_dtype(config: Any, device: torch.device) -> torch.dtype:
     """Return the dtype for a classifier's weights: fp32 on a CPU, and otherwise the dtype that they were saved in."""
-    return torch.float32 if device.type == "cpu" else getattr(config, "dtype", None) or torch.float32
+    return torch.float32 if devices.is_cpu(device) else getattr(config, "dtype", None) or torch.float32
 
 
 @contextlib.contextmanager

@@ -11,6 +11,7 @@ from fairlead.models.recovery import BatchLimits
 from fairlead.rollout.rewards import EnsembleReward, LabelReward, ModelReward, WeightedReward
 from fairlead.rollout.rewards.loaded import LoadedReward
 from fairlead.types import Reward
+from fairlead.utils import devices
 
 
 @contextmanager
@@ -18,7 +19,7 @@ def preserve_state(reward: Reward, device: torch.device) -> Generator[None]:
     """Restore the random state and the reward's batch sizes, which shrink if an edited response runs out of memory."""
     saved = [(limits, limits.state_dict()) for limits in _list_batch_limits(reward)]
     try:
-        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
+        with torch.random.fork_rng([] if devices.is_cpu(device) else [device], device_type=device.type):
             yield
     finally:
         for limits, state in saved:

@@ -50,18 +50,20 @@ from fairlead.run.inputs.rendering import (
 )
 from fairlead.run.inputs.tokenizer import iter_tokenizer_texts, load_run_tokenizer
 from fairlead.run.loading import sharding
+from fairlead.run.loading.compilation import choose_compilation
 from fairlead.run.loading.handover import borrow_model, freeze_as_given
 from fairlead.run.loading.memory_planner import MemoryPlanner
 from fairlead.run.loading.own_base import keep_base
 from fairlead.run.loading.restart import adopt_remedies
 from fairlead.run.loading.roles import build_models
-from fairlead.run.loading.starting_model import check_attention, choose_device, handle_untrained_end, load_start
+from fairlead.run.loading.starting_model import choose_device, handle_untrained_end, load_start
 from fairlead.run.loading.weight_layout import WeightLayout, list_saved_layers
 from fairlead.run.memory.meta import copy_config, model_config
 from fairlead.run.memory.plan import Plan
 from fairlead.run.memory.show import forecast
 from fairlead.run.settings.defaults import BASE_WIDTH, balance_labels, choose_settings
 from fairlead.training.budget import TokenBudget
+from fairlead.training.fast_passes import install_pass_paths
 from fairlead.training.launch import count_shards
 from fairlead.types import Algorithm, Prompt, Ranks, ShowProgress, Text, no_progress
 from fairlead.utils import messages
@@ -164,6 +166,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         with setup.ranks.allow_delays():  # One rank may download or convert the weights while the others wait.
             models, renderer, model_notes = _load_models(fit.recipe, setup, paths, device, fit.renderer, data.template)
         sharding.distribute(fit.recipe, models, setup.ranks, joins_layers=not setup.layout.separates_shared_layers)
+        _speed_up_passes(fit.recipe, setup, models, renderer, data.records)
         if data.image_digests:
             with models.gathered_weights():
                 images.enable_images(models, renderer, data.image_digests[0])
@@ -439,10 +442,20 @@ def _load_models(
         if follows_given and is_borrowed and (frozen := freeze_as_given(models, setup.inputs)):
             others = f" and {len(frozen) - 1} other weights" if len(frozen) > 1 else ""
             end_notes = (*end_notes, f"frozen, as in the given model: {frozen[-1]}{others}")
-        check_attention(models)
 
     dtype = base.model.dtype if base.place is None else base.place.dtype
     return models, renderer, (*base.notes, *end_notes, *describe_precision_risks(recipe.model, dtype))
+
+
+def _speed_up_passes(
+    recipe: Recipe, setup: RunSetup, models: Models, renderer: Renderer, records: Sequence[Any]
+) -> None:
+    ranks = setup.ranks
+    sampling = setup.algorithm.inputs(recipe.settings).sampling
+    compiles = all(ranks.gather(choose_compilation(recipe, models, renderer, records, sampling, ranks.size)))
+    models.backend = replace(models.backend, compiles=compiles)
+    with setup.progress("compiling the layers" if compiles else "preparing the model"), ranks.allow_delays():
+        install_pass_paths(models, owns_weights=setup.inputs.model is None)
 
 
 def _choose_generation_batch(recipe: Recipe, setup: RunSetup, plan: Plan | None) -> Recipe:

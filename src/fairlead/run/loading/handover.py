@@ -20,11 +20,13 @@ import torch
 from torch import nn
 
 from fairlead.algorithms.shared.context import RunContext
+from fairlead.models import patches
 from fairlead.models.architecture import convert_model, count_embeddings, find_score_head
-from fairlead.models.fast import attention, experts, kernels, tiles
+from fairlead.models.fast import attention
 from fairlead.models.lora.adapters import remove_adapters, save_adapter
 from fairlead.models.lora.given import SCORE_WEIGHT, list_adapter_weights
 from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
+from fairlead.models.patches import Patch
 from fairlead.models.precision import choose_training_dtype
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import stop_recomputing, unwrap_peft
@@ -287,9 +289,7 @@ def _list_run_weights(models: Models) -> dict[str, nn.Parameter]:
 def _copy_plain_base(models: Models) -> PreTrainedModel:
     """Return a twin of the run's main network, without adapters and fast paths."""
     network = make_twin(models.network)
-    tiles.uninstall(network)
-    experts.uninstall(network)
-    kernels.uninstall(network)
+    patches.remove(network, Patch.KERNEL, Patch.EXPERTS, Patch.TILES)
     base = remove_adapters(network) if models.is_peft else network
     if models.forest:
         attention.install(base, "auto", models.device, packed=False)

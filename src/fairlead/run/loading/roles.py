@@ -22,6 +22,7 @@ from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk
 from fairlead.rollout.rewards import ModelSource, shared_reward, sources
 from fairlead.run.interventions.catalog import Job, needs_reference
 from fairlead.types import Algorithm
+from fairlead.utils import devices
 
 
 def build_models(
@@ -44,7 +45,7 @@ def build_models(
             "model.roles=shared does not work with full fine-tuning: there is no frozen base model to share",
             hint="set model.adapter=lora, or model.num_layers_unfrozen, or model.roles=auto",
         )
-    if section.offload_activations and device.type == "cpu":
+    if section.offload_activations and devices.is_cpu(device):
         raise ConfigError(
             "model.offload_activations moves activations from a GPU to the CPU, and this run is on the CPU",
             hint="set model.gradient_checkpointing=true, which reduces activation memory on any device",

@@ -11,8 +11,7 @@ import torch
 
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.config import ModelSection, QuantizeSection, Recipe
-from fairlead.data.pack import token_batch
-from fairlead.data.rendering.render import END_TOKEN_KEY, Renderer, Tree
+from fairlead.data.rendering.render import END_TOKEN_KEY, Renderer
 from fairlead.errors import ModelError
 from fairlead.models.architecture import convert_model, find_score_head, get_lm_head, is_encoder
 from fairlead.models.fast.device_checks import check_float16
@@ -21,7 +20,6 @@ from fairlead.models.heads import build_label_config
 from fairlead.models.loading.load import Base, load_base, prepare
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.models.precision import tries_float16
-from fairlead.models.roles import Models
 from fairlead.utils import devices
 from fairlead.utils.devices import pick_device
 from fairlead.utils.messages import WarningText
@@ -38,15 +36,6 @@ def choose_device(section: ModelSection, manifest: Mapping[str, Any]) -> torch.d
     device = pick_device(section.device)
     needs_cpu = section.dtype == "float64" or manifest.get("hardware", {}).get("device") == "cpu"
     return devices.get_float64_device(device) if section.device == "auto" and needs_cpu else device
-
-
-@torch.no_grad()
-def check_attention(models: Models) -> None:
-    """Run one short forward pass, in which each layer checks its compiled attention before training depends on it."""
-    if models.forest and devices.has_cuda_kernels(models.device):
-        batch = token_batch([Tree((0,), [(0,), (1,)])], packed=True, pad_id=0).to(models.device)
-        with models.use(models.main):
-            models(batch, frozenset({"logprobs" if models.main == "policy" else "scores"}))
 
 
 def load_start(

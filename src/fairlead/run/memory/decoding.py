@@ -19,6 +19,7 @@ from fairlead.run.memory import sizes as memory
 from fairlead.run.memory import trace
 from fairlead.run.memory.estimate import estimate_layer_bytes
 from fairlead.types import RoundSizes
+from fairlead.utils import devices
 
 SAMPLE_TOKENS = 64
 """The maximum number of new tokens in the logged samples of an offline algorithm."""
@@ -71,7 +72,7 @@ def choose_rows(decoding: Decoding, room: float, num_responses: int | None, devi
 
     ``num_responses`` is the number of responses in a round, or None if it is unknown.
     """
-    rows = MAX_CPU_ROWS if device.type == "cpu" else MAX_GPU_ROWS
+    rows = MAX_CPU_ROWS if devices.is_cpu(device) else MAX_GPU_ROWS
     while rows > MIN_ROWS and num_responses is not None and rows // 2 >= num_responses:
         rows //= 2
     while rows > 1 and decoding.with_rows(rows).bytes > room:
@@ -120,7 +121,7 @@ def plan_decoding(
     # Whether the weights fit float16 is unknown until they are read. If they do not, the float32 copies are made.
     float32_bytes = 0
     float16_bytes = 0
-    if rows and device.type == "cpu":
+    if rows and devices.is_cpu(device):
         float32_bytes = _count_prepacked_bytes(models)
         float16_bytes = float32_bytes // 2 + _count_int8_copy_bytes(models)
     keeps_copies = models.is_peft and float16_bytes >= frozen_weights.MIN_ELEMENTS * 4 and frozen_weights.is_available()

@@ -18,6 +18,7 @@ from fairlead.models.loading.quantize import get_stored_quantisation, prepare_qu
 from fairlead.models.precision import choose_dtype, choose_training_dtype
 from fairlead.run.memory import sizes
 from fairlead.run.memory.bundled import find_bundled_config, list_bundled_configs
+from fairlead.utils import devices
 
 META = torch.device("meta")
 
@@ -71,7 +72,7 @@ def build_meta_base(section: ModelSection, device: torch.device, *, given: Any =
         None,
         META,
         way="eager" if section.attention == "eager" else "auto",
-        kernel=section.kernels if device.type == "cpu" else "none",
+        kernel=section.kernels if devices.is_cpu(device) else "none",
     )
     return replace(base, start=start_adapter, quantize=quantize)
 

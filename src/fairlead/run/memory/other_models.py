@@ -16,6 +16,7 @@ from fairlead.rollout.settings import choose_vllm_share
 from fairlead.run.memory import sizes as memory
 from fairlead.run.memory.meta import META, build_meta_base, find_bundled_config, model_config
 from fairlead.types import Inputs
+from fairlead.utils import devices
 
 VLLM = "vLLM"
 """The name of vLLM's share in `Plan.others`."""
@@ -87,7 +88,7 @@ def count_vllm_bytes(recipe: Recipe, models: Models, device: torch.device, devic
         return 0, 0
 
     weights = models.count_copy_bytes()
-    if device.type == "cpu":
+    if devices.is_cpu(device):
         return weights, 0
     awake = round(choose_vllm_share(recipe.common.vllm_memory_share, weights, device_bytes) * device_bytes)
     return min(awake, SLEEPING_VLLM_BYTES), max(0, awake - SLEEPING_VLLM_BYTES)

@@ -215,7 +215,7 @@ def plan_run(
         models = build_models(recipe, algorithm, base, device)
 
     num_shards = count_shards(recipe.train.shard, num_ranks)
-    is_offloaded = recipe.train.offload_shards and num_shards > 1 and device.type != "cpu"
+    is_offloaded = recipe.train.offload_shards and num_shards > 1 and not devices.is_cpu(device)
     parts = tuple(memory.measure_roles(models, recipe.optim, num_shards, is_offloaded=is_offloaded))
     gathered = count_gathered_bytes(models) if num_shards > 1 else None
 
@@ -315,7 +315,7 @@ def _add_decoding(
         return _fit_generation_batch(plan, decoding, sampling, device, num_ranks)
 
     room = _compute_decoding_budget(plan)
-    if sampling is None and device.type != "cpu" and decoding.rows and room > 0:
+    if sampling is None and not devices.is_cpu(device) and decoding.rows and room > 0:
         # The response check samples longer responses than the previews do. A CPU touches only the cache that it uses.
         length = max(decoding.length, recipe.data.max_length)
         response_check = replace(decoding, cache=decoding.cache * length // decoding.length)
@@ -344,7 +344,7 @@ def _add_step(
     tokens = recipe.train.micro_batch_tokens
     if tokens == "auto":
         tokens = _fit_token_budget(plan, recipe, lambda size: plan_step(size, ()))
-    elif device.type == "cpu" and recipe.auto and tokens == DEFAULT_TOKENS:
+    elif devices.is_cpu(device) and recipe.auto and tokens == DEFAULT_TOKENS:
         # A recipe with automatic settings, such as a generic one, leaves this choice to Fairlead too.
         tokens = min(tokens, max(CPU_TOKENS_PER_THREAD * torch.get_num_threads(), recipe.data.max_length))
 

@@ -278,7 +278,7 @@ def total(parts: Iterable[Part]) -> dict[str, int]:
 def reuses_freed(device: torch.device) -> bool:
     """Return whether the allocator reuses freed memory efficiently. glibc's default allocator fragments it."""
     is_customised = "malloc" in os.environ.get("LD_PRELOAD", "") or "MALLOC_MMAP_THRESHOLD_" in os.environ
-    return device.type != "cpu" or platform.libc_ver()[0] != "glibc" or is_customised
+    return not devices.is_cpu(device) or platform.libc_ver()[0] != "glibc" or is_customised
 
 
 def read_available_memory(device: torch.device) -> tuple[int, int]:

@@ -24,6 +24,7 @@ from fairlead.run.memory.sizes import is_marked_quantised
 from fairlead.run.memory.texts import largest_batch
 from fairlead.run.memory.trace import Peaks
 from fairlead.types import Algorithm, TokenBatch
+from fairlead.utils import devices
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +78,7 @@ class StepPlanner:
     def __init__(self, algorithm: Algorithm[Any], models: Models, device: torch.device, *, is_sharded: bool) -> None:
         self._algorithm = algorithm
         self._models = models
-        self._on_gpu = device.type != "cpu"
+        self._on_gpu = not devices.is_cpu(device)
         self._copies = count_gathered_bytes(models).in_step if is_sharded else count_autocast_bytes(models)
         self._expert_copies = 0 if is_sharded else _count_expert_copy_bytes(models)
 

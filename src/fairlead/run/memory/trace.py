@@ -26,6 +26,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from fairlead.models.architecture import get_lm_head
 from fairlead.models.lm_head import head_logprobs, last_logits
 from fairlead.models.lora.targets import find_decoder_layers
+from fairlead.models.patches import replace_forwards
 from fairlead.models.roles import Models
 from fairlead.ops.attention import build_prompt_mask
 from fairlead.ops.logprobs import rows_per_chunk
@@ -169,7 +170,7 @@ def _skip_layers(network: Any, groups: Sequence[Sequence[nn.Module]], counts: Se
     with ExitStack() as stack:
         for layer, following in itertools.pairwise(_get_layers(network)):
             if layer in skipped:
-                stack.enter_context(patch.object(layer, "forward", lambda *_, **__: pending_outputs.pop()))
+                stack.enter_context(replace_forwards({layer: lambda *_, **__: pending_outputs.pop()}))
             if following in skipped:
                 stack.enter_context(layer.register_forward_hook(lambda _, __, output: pending_outputs.append(output)))
         yield
@@ -178,7 +179,7 @@ def _skip_layers(network: Any, groups: Sequence[Sequence[nn.Module]], counts: Se
 def _move_to_meta(models: Models, batch: TokenBatch) -> TokenBatch:
     """Move the batch to the meta device, except for the tensors whose values packed attention reads."""
     cpu_tensors = {"previous": batch.previous, "subtree_end": batch.subtree_end}
-    if not models.forest or models._way == "eager":  # These paths build dense masks and read no values.
+    if not models.forest or models.backend.attention == "eager":  # These paths build dense masks and read no values.
         cpu_tensors = {}
     return replace(batch.to(torch.device("meta")), **cpu_tensors)
 

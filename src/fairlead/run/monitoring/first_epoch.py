@@ -37,13 +37,14 @@ from fairlead.types import (
     RankingBatch,
     TokenBatch,
 )
+from fairlead.utils import devices
 
 MAX_DISPUTED = 50
 LABEL_FIELDS = ("prompt", "chosen", "rejected", "responses", "scores", "response", "label")
 
 
 class _Scored(NamedTuple):
-    """A micro-batch on the host, and the score of each response, which stays on the device until the step is over."""
+    """A micro-batch on the host, and the score of each response, which has arrived there once the step is over."""
 
     batch: TokenBatch
     scores: Tensor
@@ -72,7 +73,7 @@ class FirstEpoch:
 
         def compute(outputs: Outputs, batch: Any) -> tuple[Tensor, Metrics]:
             if self._is_recording and isinstance(batch, PreferenceBatch | LabelledBatch) and batch.examples:
-                self._scored.append(_Scored(batch.host or batch, self._score(outputs, batch)))
+                self._scored.append(_Scored(batch.host or batch, devices.fetch(self._score(outputs, batch))))
             return term.fn(outputs, batch)
 
         return (replace(main, terms=(replace(term, fn=compute), *other_terms)), *others)
@@ -105,7 +106,7 @@ class FirstEpoch:
 
     def _list_predictions(self, scored: _Scored) -> dict[int, list[Prediction]]:
         batch = scored.batch
-        values = scored.scores.float().cpu()
+        values = scored.scores.float()
         lengths = response_lengths(batch)
         if isinstance(batch, PreferenceBatch):
             values = values[batch.chosen] - values[batch.rejected]

@@ -36,6 +36,7 @@ from fairlead.models.roles.shards import is_sharded
 from fairlead.ops import onednn
 from fairlead.training.sharded_tensors import gather_whole
 from fairlead.types import Advance, TokenBatch
+from fairlead.utils import devices
 
 FOLDER_NAME = "reference"
 SHARD_SIZE = 4096
@@ -158,7 +159,7 @@ def _open_folders(stage: RunContext, trees: Sequence[Tree]) -> list[Path]:
     """Return the folders that keep the values: in the run, which may resume elsewhere, and in the cache."""
     cache = stage.recipe.data.cache
     flops = 2.0 * stage.models.parameter_counts()["total"] * sum(tree.num_tokens for tree in trees)
-    slowdown = CPU_SLOWDOWN if stage.models.device.type == "cpu" else 1
+    slowdown = CPU_SLOWDOWN if devices.is_cpu(stage.models.device) else 1
     parents = [stage.folder] if flops * slowdown >= MIN_CACHED_FLOPS else []
     if cache is None and flops >= MIN_CACHED_FLOPS:
         parents.append(cache_folder())

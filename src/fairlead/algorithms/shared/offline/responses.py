@@ -33,7 +33,7 @@ def response_sums(values: Tensor, batch: TokenBatch, form: LengthSettings = SUM_
 
 def response_lengths(batch: TokenBatch) -> Tensor:
     """Return the number of unmasked tokens in each response [S]."""
-    return torch.bincount(batch.sequence_ids[batch.loss_mask], minlength=batch.num_sequences)
+    return sequence_sums(batch.loss_mask.long(), batch.loss_mask, batch.sequence_ids, batch.num_sequences)
 
 
 def _compute_response_positions(batch: TokenBatch) -> Tensor:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from fairlead.algorithms.settings.online import OnlineSettings, PolicySettings
+from fairlead.algorithms.shared.offline.responses import response_lengths
 from fairlead.ops.kl import k2, k3
 from fairlead.ops.masked import masked_sum
 from fairlead.ops.policy import cispo_loss, clipped_surrogate, is_clipped, sequence_ratio, token_ratio
@@ -44,9 +45,8 @@ def _get_reduction(mode: str, max_new_tokens: int) -> tuple[str, Reduce]:
 
 
 def _sum_of_means(values: Tensor, batch: RolloutBatch) -> Tensor:
-    sequence_ids = batch.sequence_ids[batch.loss_mask]
-    lengths = torch.bincount(sequence_ids, minlength=batch.num_sequences)
-    return (values[batch.loss_mask] / lengths[sequence_ids]).sum()
+    lengths = response_lengths(batch)
+    return masked_sum(values / lengths.clamp(min=1)[batch.sequence_ids], batch.loss_mask)
 
 
 def compute_importance_weights(trainer: Tensor, sampler: Tensor, settings: OnlineSettings) -> Tensor:

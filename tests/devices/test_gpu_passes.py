@@ -1,0 +1,168 @@
+"""Whole runs on the passes of a GPU: their results, their choice to compile, and what one step launches."""
+
+import json
+
+import pytest
+import torch
+
+import fairlead
+from fairlead.ops import compilation
+from fairlead.run.loading import compilation as choice
+from tests.census.check import PAIRS, read_fallbacks, train
+from tests.census.models import save_checkpoint
+from tests.devices import cuda_stand_ins
+from tests.devices.cuda_stand_ins import RecordedGraph
+from tests.operations import VIEWS, Operations
+
+HALF = {"model.dtype": "bfloat16", "model.adapter": "lora"}
+SGD = {"optim.name": "sgd", "optim.learning_rate": 0.02, "train.steps": 4}
+PROMPTS = [{"prompt": row["prompt"]} for row in PAIRS]
+ALGORITHMS = {
+    "sft": {},
+    "dpo": {},
+    "kto": {},
+    "simpo": {},
+    "reward": {},
+    "grpo": {"grpo.reward": "benchmarks.common.rewards:variety", "grpo.max_new_tokens": 6},
+    "ppo": {"ppo.reward": "benchmarks.common.rewards:variety", "ppo.max_new_tokens": 6},
+}
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    return save_checkpoint("llama", tmp_path_factory.mktemp("base"), num_key_value_heads=2, num_hidden_layers=2)
+
+
+def read_metric(run, name):
+    rows = map(json.loads, (run.path / "metrics.jsonl").read_bytes().splitlines())
+    return [row[name] for row in rows if name in row]
+
+
+def read_used_paths(run):
+    paths = json.loads((run / "manifest.json").read_bytes())["fast_paths"]
+    return {name for name, path in paths.items() if path["used"]}
+
+
+def train_algorithm(algorithm, base, folder, settings=None):
+    data = PROMPTS if algorithm in ("grpo", "ppo") else PAIRS
+    return train(algorithm, base, folder, HALF | SGD | ALGORITHMS[algorithm] | (settings or {}), data)
+
+
+@pytest.mark.sample("dpo")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_a_run_with_joined_projections_and_graphs_follows_the_plain_run(algorithm, base, tmp_path, monkeypatch):
+    expected = train_algorithm(algorithm, base, tmp_path / "plain")
+    cuda_stand_ins.imitate_kernels(monkeypatch)
+    cuda_stand_ins.imitate_graphs(monkeypatch)
+    monkeypatch.setattr("fairlead.rollout.engines.cuda_graphs.can_capture", lambda *_: False)
+    monkeypatch.setattr("fairlead.rollout.engines.native.can_capture", lambda *_: False)
+    run = train_algorithm(algorithm, base, tmp_path / "fast")
+
+    assert read_used_paths(run.path) >= {"joined_projections", "pass_graphs", "compiled_attention"}
+    assert RecordedGraph.replays >= 6
+    steps = slice(1) if algorithm in ("grpo", "ppo") else slice(None)  # Later rounds may sample other responses.
+    for name in ("loss", "grad_norm"):
+        assert read_metric(run, name)[steps] == pytest.approx(read_metric(expected, name)[steps], rel=0.05, abs=0.02)
+
+
+@pytest.mark.sample("dpo")
+@pytest.mark.parametrize("algorithm", ["sft", "dpo", "simpo", "reward", "grpo", "ppo"])
+def test_no_operation_of_a_step_waits_for_the_device_before_its_metrics(algorithm, base, tmp_path, monkeypatch):
+    from fairlead.training import gradient
+
+    accumulate, waiting = gradient._accumulate, []
+
+    def watch(*args):
+        with Operations() as operations:
+            result = accumulate(*args)
+        for each in operations.seen:
+            indices = {"index": each.given[1:], "index_put": each.given[1:-1]}.get(each.name.rstrip("_"), ())
+            has_mask = any(tensor.dtype == torch.bool for tensor in indices)
+            if has_mask or each.name in ("_local_scalar_dense", "bincount", "masked_select"):
+                waiting.append(each.name)
+        return result
+
+    cuda_stand_ins.imitate_kernels(monkeypatch)
+    monkeypatch.setattr(gradient, "_accumulate", watch)
+    train_algorithm(algorithm, base, tmp_path / "run")
+    assert waiting == []
+
+
+@pytest.mark.slow
+def test_only_a_long_run_compiles_and_a_resumed_run_keeps_its_choice(base, tmp_path, monkeypatch, traced_graphs):
+    cuda_stand_ins.imitate_kernels(monkeypatch)
+    short = train_algorithm("sft", base, tmp_path / "short")
+    assert read_fallbacks(short.path) == {"compiled_layers": "the run is too short to repay it"}
+
+    def interrupt(event):
+        if event.step == 2:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(choice, "COMPILE_SECONDS", 0.0)
+    whole = train_algorithm("sft", base, tmp_path / "whole")
+    assert read_used_paths(whole.path) >= {"compiled_layers"}
+    settings = {"run.name": "resumed", "train.save_every": 1}
+    with pytest.raises(KeyboardInterrupt):
+        fairlead.train(whole.path / "recipe.yaml", settings, callbacks=interrupt)
+
+    monkeypatch.setattr(choice, "COMPILE_SECONDS", 1e9)
+    resumed = fairlead.train(whole.path / "recipe.yaml", settings)
+    assert read_fallbacks(resumed.path) == {}
+    assert read_metric(resumed, "loss") == read_metric(whole, "loss")
+
+
+@pytest.mark.slow
+def test_a_pass_that_fails_when_it_is_compiled_is_repeated_without(base, tmp_path, monkeypatch, traced_graphs, capsys):
+    from fairlead.models.fast.layer_stack import LayerTwin
+
+    expected = train("sft", base, tmp_path / "plain", SGD)
+    run_compiled = LayerTwin._run_compiled
+
+    def fail_on_real_batches(twin, factors, args, kwargs):
+        if args[0].shape[1] < 500:
+            raise RuntimeError("Triton Error [CUDA]: too many resources requested for launch")
+        return run_compiled(twin, factors, args, kwargs)
+
+    monkeypatch.setattr(LayerTwin, "_run_compiled", fail_on_real_batches)
+    run = train("sft", base, tmp_path / "compiled", SGD | {"model.compile": True})
+    assert "too many resources" in read_fallbacks(run.path)["compiled_layers"]
+    assert capsys.readouterr().err.count("which is slower") == 1
+    assert read_metric(run, "loss") == pytest.approx(read_metric(expected, "loss"), rel=1e-5)
+
+
+@pytest.mark.slow
+def test_a_lora_step_of_30_layers_launches_at_most_2000_kernels(tmp_path, monkeypatch):
+    """This counts library calls and generated kernels. A GPU divides the latter more finely."""
+    from torch._inductor import config
+    from torch.profiler import profile
+
+    monkeypatch.setattr(config.cpp, "enable_kernel_profile", True)
+    cuda_stand_ins.imitate_kernels(monkeypatch)
+    base = save_checkpoint("llama", tmp_path / "base", num_hidden_layers=30, num_key_value_heads=2)
+    profiler, num_graphs = profile(), []
+
+    def watch(event):
+        num_graphs.append(compilation.count_graphs())
+        if event.step in (2, 3):
+            profiler.start() if event.step == 2 else profiler.stop()
+
+    settings = HALF | {"model.compile": True, "train.steps": 6, "train.batch_size": 1, "data.eval_fraction": 0}
+    settings |= {"run.directory": str(tmp_path), "train.num_samples": 0}
+    run = fairlead.train("sft", settings, model=base, data=PAIRS, callbacks=watch)
+    assert read_fallbacks(run.path) == {} and len(set(num_graphs)) == 1
+
+    launches = sum(count_launches(event) for event in profiler.events() if event.cpu_parent is None)
+    assert 30 * 30 < launches <= 2000
+
+
+def count_launches(event):
+    name = event.name.rpartition("::")[2]
+    if name.startswith("_varlen_attn"):
+        return 4 if name.endswith("backward") else 2  # The kernels that these launch on a GPU.
+    if event.name.startswith("aten::"):
+        is_free = name in VIEWS or name.startswith(("empty", "new_empty", "resolve_", "lift_", "_has_compatible"))
+        is_fused = name.startswith(("_foreach", "_fused")) or name in ("cat", "stack")
+        has_inner = any(child.name.startswith("aten::") for child in event.cpu_children)
+        if is_free or is_fused or not has_inner or name in ("mm", "addmm", "addmm_", "copy_", "sum"):
+            return int(not is_free and (has_inner or name not in ("to", "contiguous", "flatten", "reshape")))
+    return int("cpp_fused" in event.name) + sum(map(count_launches, event.cpu_children))
