@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import shutil
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
@@ -18,6 +19,8 @@ BENCHMARKS = Path(__file__).resolve().parents[1]
 def read_commit(folder: str | None = None) -> str:
     """Return the present commit, or the latest one that has changed a ``folder`` of the repository."""
     command = ["git", "log", "-1", "--format=%h", *(["--", f":/{folder}"] if folder else [])]
+    if shutil.which("git") is None:
+        return ""
     return subprocess.run(command, capture_output=True, text=True, cwd=BENCHMARKS).stdout.strip()
 
 

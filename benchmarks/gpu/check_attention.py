@@ -12,7 +12,6 @@ from torch import Tensor
 
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
-from fairlead.models.fast import attention
 from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask
 
@@ -28,7 +27,7 @@ WAYS = [
     ("mistral", "flash", torch.bfloat16),
     ("gemma2", "sdpa", torch.float32),
     ("gemma2", "flex", torch.float32),
-    ("gemma2", "flash", torch.bfloat16),
+    ("gemma2", "auto", torch.bfloat16),
 ]
 """The model family, attention implementation and dtype. bfloat16 means fp32 weights under autocast in the device's
 16-bit type, as in full fine-tuning.
@@ -118,8 +117,6 @@ def skip_reason(place: Place, implementation: str, dtype: torch.dtype) -> str:
         return "needs CUDA"
     if implementation in ("flex", "flash") and place.half == torch.float16:
         return "runs use SDPA on this GPU"
-    if implementation == "flash" and not attention.has_flash():
-        return "flash-attn is not installed"
     if dtype == torch.bfloat16 and not place.on_gpu:
         return "needs CUDA"
     return ""

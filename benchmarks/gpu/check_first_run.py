@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.gpu import little
+from benchmarks.gpu import little, little_runs
 from benchmarks.gpu.checks import Found, Place, Skipped
 from benchmarks.gpu.formulas import LORA
-from benchmarks.gpu.sizes import SIZES, Rows, write_rows
-from benchmarks.gpu.training import recipe
+from benchmarks.gpu.little_runs import Rows, recipe, write_rows
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from fairlead.config import AdapterSection, ModelSection
@@ -49,7 +48,7 @@ def small_updates(place: Place) -> Iterator[Found | Skipped]:
 
 
 def _load_with_adapter(place: Place, bits: int | None) -> Models:
-    little.job(place.work, place.device, LORA)
+    little_runs.job(place.work, place.device, LORA)
     settings = {"path": str(place.work / "base"), "adapter": ADAPTER, "dtype": place.half_name}
     quantize = {None: None, 8: {"bits": 8}, 4: {"bits": 4, "compute_dtype": place.half_name}}[bits]
     section = ModelSection.model_validate(settings | {"quantize": quantize})
@@ -138,14 +137,14 @@ def kernel_packages(place: Place) -> Iterator[Found | Skipped]:
     config = AutoConfig.for_model("qwen3_5_text", **little.LLAMA | sizes)
     AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     little.words().save_pretrained(folder)
-    rows = write_rows(place.work / "hybrid.jsonl", Rows(SIZES["tiny"]).demonstrations())
-    settings = recipe("sft", little.job(place.work, place.device, LORA), rows, train={"steps": 2, "batch_size": 4})
+    rows = write_rows(place.work / "hybrid.jsonl", Rows().demonstrations())
+    settings = recipe("sft", little_runs.job(place.work, place.device, LORA), rows, train={"steps": 2, "batch_size": 4})
 
     runs = [
-        little.trained(settings, f"hybrid {index}", model={"path": str(folder), "device": device})
+        little_runs.trained(settings, f"hybrid {index}", model={"path": str(folder), "device": device})
         for index, device in enumerate((place.device, "cpu"))
     ]
-    on_device, on_cpu = map(little.logged, runs)
+    on_device, on_cpu = map(little_runs.logged, runs)
     yield Found("first loss, compared with the CPU", little.relative(on_device[0], on_cpu[0]), 0.02)
     paths = json.loads(Path(runs[0], "manifest.json").read_bytes())["fast_paths"]
     yield Found("the plan was not traced", float(not paths["memory_trace"]["used"]), 0.0)

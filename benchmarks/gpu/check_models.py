@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.gpu import little, rollouts
+from benchmarks.gpu import little, little_runs
 from benchmarks.gpu.checks import Found, Place, Skipped
 from benchmarks.gpu.formulas import LORA
 from benchmarks.gpu.little import largest
-from benchmarks.gpu.sizes import SIZES, Rows, words
+from benchmarks.gpu.little_runs import Rows, spell
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import split_by_response, token_batch
@@ -34,8 +34,8 @@ def roles(place: Place) -> Iterator[Found | Skipped]:
     """Check the output of each role on a shared fp32 base model, and that switching roles does not affect the
     others.
     """
-    job = little.job(place.work, place.device, LORA)
-    reward_run = rollouts.trained_reward(job)
+    job = little_runs.job(place.work, place.device, LORA)
+    reward_run = little_runs.trained_reward(job)
     adapter = AdapterSection(rank=8)
     shared = _build_models(place, ("policy", "reference", "value"), adapter, StartAdapter.read(reward_run / "model"))
     batch = token_batch(little.trees(), packed=True, pad_id=0).to(shared.device)
@@ -150,8 +150,8 @@ def _first_differences(actual: Sequence[Rollout], expected: Sequence[Rollout]) -
 
 
 def _build_prompts(number: int) -> list[Prompt]:
-    rows = Rows(SIZES["tiny"])
-    return [Prompt(words(rows.ids(3 + i % 20))) for i in range(number)]
+    rows = Rows()
+    return [Prompt(spell(rows.ids(3 + i % 20))) for i in range(number)]
 
 
 def _sample(

@@ -60,10 +60,7 @@ def by_name(tensors: list[Tensor]) -> dict[str, Tensor]:
 
 def kernels(place: Place) -> Iterator[Found | Skipped]:
     """Compare the norms, rotary embeddings and gated MLPs of `model.kernels` with transformers' modules."""
-    if place.on_gpu and importlib.util.find_spec("liger_kernel") is None:
-        yield Skipped("liger", "liger-kernel is not installed")
-        return
-    name = "liger" if place.on_gpu else "our own"
+    name = "liger" if place.on_gpu and importlib.util.find_spec("liger_kernel") else "our own"
     batch = token_batch(trees(shared=False), packed=True, pad_id=0)
     for family in ("llama", "gemma2"):
         expected = gradients_of(policy(family, place.device, way="sdpa"), batch)

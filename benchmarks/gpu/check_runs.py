@@ -8,13 +8,11 @@ import importlib.util
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from benchmarks.gpu import little, rollouts
+from benchmarks.gpu import little_runs
 from benchmarks.gpu.checks import Found, Place, Skipped
 from benchmarks.gpu.formulas import FULL, LORA
-from benchmarks.gpu.sizes import SIZES, Rows, write_rows
-from benchmarks.gpu.training import recipe
+from benchmarks.gpu.little_runs import Rows, recipe, write_rows
 
-TINY = SIZES["tiny"]
 FAST = {"learning_rate": 1e-3}
 STEPS = 8
 EXACT = {"dtype": "float32"}
@@ -22,9 +20,9 @@ EXACT = {"dtype": "float32"}
 
 def _build_sft_recipe(place: Place, mode: str) -> dict[str, Any]:
     place.work.mkdir(parents=True, exist_ok=True)
-    rows = write_rows(place.work / "demonstrations.jsonl", Rows(TINY).demonstrations())
-    job = little.job(place.work, place.device, mode)
-    return recipe("sft", job, rows, optim=FAST, train={"steps": STEPS, "batch_size": TINY.load.demonstrations})
+    rows = write_rows(place.work / "demonstrations.jsonl", Rows().demonstrations())
+    job = little_runs.job(place.work, place.device, mode)
+    return recipe("sft", job, rows, optim=FAST, train={"steps": STEPS, "batch_size": 4})
 
 
 def max_difference(actual: Sequence[float], expected: Sequence[float]) -> float:
@@ -36,11 +34,11 @@ def max_difference(actual: Sequence[float], expected: Sequence[float]) -> float:
 
 def precision(place: Place) -> Iterator[Found | Skipped]:
     """Compare the losses of half-precision runs with fp32, and report whether the scaled float16 losses overflowed."""
-    exact = little.logged(little.trained(_build_sft_recipe(place, FULL), "fp32", model=EXACT))
-    half = little.trained(_build_sft_recipe(place, FULL), "fp16", model={"dtype": "float16"})
-    skipped = int(little.logged(half, "skipped_steps")[-1])
-    note = f"{skipped} steps skipped, final loss scale {little.logged(half, 'loss_scale')[-1]:g}"
-    losses = little.logged(half)
+    exact = little_runs.logged(little_runs.trained(_build_sft_recipe(place, FULL), "fp32", model=EXACT))
+    half = little_runs.trained(_build_sft_recipe(place, FULL), "fp16", model={"dtype": "float16"})
+    skipped = int(little_runs.logged(half, "skipped_steps")[-1])
+    note = f"{skipped} steps skipped, final loss scale {little_runs.logged(half, 'loss_scale')[-1]:g}"
+    losses = little_runs.logged(half)
     yield Found(
         "float16 with scaled losses, before a step is skipped", max_difference(losses[:1], exact[:1]), 0.01, note
     )
@@ -49,12 +47,14 @@ def precision(place: Place) -> Iterator[Found | Skipped]:
     else:
         yield Found("float16 with scaled losses, all steps", max_difference(losses, exact), 0.02, note)
     if place.on_gpu:
-        auto = little.logged(little.trained(_build_sft_recipe(place, FULL), "auto", model={"dtype": "auto"}))
+        auto = little_runs.logged(little_runs.trained(_build_sft_recipe(place, FULL), "auto", model={"dtype": "auto"}))
         yield Found("fp32 weights under autocast", max_difference(auto, exact), 0.02)
     else:
         yield Skipped("fp32 weights under autocast", "needs CUDA")
-    adapter = little.logged(little.trained(_build_sft_recipe(place, LORA), "lora fp32", model=EXACT))
-    base = little.logged(little.trained(_build_sft_recipe(place, LORA), "lora half", model={"dtype": place.half_name}))
+    adapter = little_runs.logged(little_runs.trained(_build_sft_recipe(place, LORA), "lora fp32", model=EXACT))
+    base = little_runs.logged(
+        little_runs.trained(_build_sft_recipe(place, LORA), "lora half", model={"dtype": place.half_name})
+    )
     yield Found(f"{place.half_name} base under an fp32 adapter", max_difference(base, adapter), 0.02)
 
 
@@ -63,9 +63,9 @@ def quantised(place: Place) -> Iterator[Found | Skipped]:
     if importlib.util.find_spec("bitsandbytes") is None:
         yield Skipped("8bit and 4bit", "bitsandbytes is not installed")
         return
-    exact = little.logged(little.trained(_build_sft_recipe(place, LORA), "not quantised", model=EXACT))
+    exact = little_runs.logged(little_runs.trained(_build_sft_recipe(place, LORA), "not quantised", model=EXACT))
     for bits, bound in (("8bit", 0.02), ("4bit", 0.1)):
-        losses = little.logged(little.trained(_build_sft_recipe(place, LORA), bits, model={"quantize": bits}))
+        losses = little_runs.logged(little_runs.trained(_build_sft_recipe(place, LORA), bits, model={"quantize": bits}))
         yield Found(f"{bits}: first loss", max_difference(losses[:1], exact[:1]), bound)
         yield Found(f"{bits}: last loss, of the first", losses[-1] / losses[0], 0.999)
 
@@ -77,27 +77,27 @@ def stages(place: Place) -> Iterator[Found | Skipped]:
         return
     for name, build in build_recipes(place).items():
         runs = [
-            little.trained(build(), f"{name} on {where}", model={**EXACT, "device": device})
+            little_runs.trained(build(), f"{name} on {where}", model={**EXACT, "device": device})
             for where, device in (("the device", place.device), ("the CPU", "cpu"))
         ]
-        actual, expected = map(little.logged, runs)
+        actual, expected = map(little_runs.logged, runs)
         yield Found(name, max_difference(actual, expected), 1e-3, f"{len(actual)} steps")
 
 
 def build_recipes(place: Place) -> Mapping[str, Callable[[], dict[str, Any]]]:
-    full, lora = (little.job(place.work, place.device, mode) for mode in (FULL, LORA))
+    full, lora = (little_runs.job(place.work, place.device, mode) for mode in (FULL, LORA))
     rows = {
-        "texts": write_rows(place.work / "texts.jsonl", Rows(TINY).texts()),
-        "pairs": write_rows(place.work / "pairs.jsonl", Rows(TINY).pairs()),
-        "prompts": write_rows(place.work / "prompts.jsonl", Rows(TINY).prompts(8)),
+        "texts": write_rows(place.work / "texts.jsonl", Rows().texts()),
+        "pairs": write_rows(place.work / "pairs.jsonl", Rows().pairs()),
+        "prompts": write_rows(place.work / "prompts.jsonl", Rows().prompts()),
     }
 
     def build(algorithm: str, kind: str, job: dict[str, Any], **sections: Any) -> Callable[[], dict[str, Any]]:
         return lambda: recipe(algorithm, job, rows[kind], optim=FAST, train={"steps": 4, "batch_size": 4}, **sections)
 
-    ppo = {"reward": str(rollouts.trained_reward(lora)), "rollout_size": 8, "epochs": 2, "max_new_tokens": 8}
+    ppo = {"reward": str(little_runs.trained_reward(lora)), "rollout_size": 8, "epochs": 2, "max_new_tokens": 8}
     return {
-        "pretrain": build("pretrain", "texts", full, data={"max_length": TINY.load.row}),
+        "pretrain": build("pretrain", "texts", full),
         "sft": lambda: _build_sft_recipe(place, FULL),
         "reward": build("reward", "pairs", full),
         "dpo": build("dpo", "pairs", full),

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.gpu import little
+from benchmarks.gpu import little_runs
 from benchmarks.gpu.check_runs import build_recipes, max_difference
 from benchmarks.gpu.checks import Found, Place, Skipped
 
@@ -55,8 +55,8 @@ def compare_runs(place: Place) -> Iterator[Found | Skipped]:
 
     for name, (recipe, settings) in jobs.items():
         alone = {"run.directory": str(place.work / "alone"), "train.offload_shards": False}
-        expected = little.logged(fairlead.train(recipe, settings | alone).path)
-        actual = little.logged(place.work / "sharded" / settings["run.name"])
+        expected = little_runs.logged(fairlead.train(recipe, settings | alone).path)
+        actual = little_runs.logged(place.work / "sharded" / settings["run.name"])
         yield Found(name, max_difference(actual, expected), CASES[name][2])
 
 

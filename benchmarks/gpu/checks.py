@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import json
 import math
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.gpu.plan import CHECKS
+from benchmarks.gpu.check_stage import CHECKS
 
 from fairlead.models.precision import get_half_dtype
 
@@ -101,3 +102,9 @@ def to_record(name: str, outcome: Found | Skipped) -> dict[str, Any]:
         "measured": outcome.measured,
         "bound": outcome.bound,
     } | ({"note": outcome.note} if outcome.note else {})
+
+
+def main(device: str, *names: str) -> None:
+    with Path("messages.jsonl").open("w", encoding="utf-8") as messages:
+        for message in run({"device": device, "work": Path.cwd(), "names": names}):
+            print(json.dumps(message), file=messages, flush=True)  # What is written survives a crash.

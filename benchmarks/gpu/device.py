@@ -1,13 +1,14 @@
-"""Measures the matmul and copy speed of a device, and provides timers and memory readings that also work on CPUs."""
+"""Measures the matmul and copy speed of a device, and writes it to machine.json with the library versions."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
+import json
 import platform
 import statistics
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
@@ -17,8 +18,8 @@ from benchmarks.gpu import formulas
 
 from fairlead.models.precision import get_half_dtype
 
-PACKAGES = ("fairlead-align", "torch", "transformers", "peft", "tokenizers", "safetensors", "triton", "flash-attn",
-            "bitsandbytes", "liger-kernel", "flash-linear-attention", "vllm", "trl")  # fmt: skip
+PACKAGES = ("fairlead-align", "torch", "transformers", "peft", "tokenizers", "safetensors", "triton",
+            "bitsandbytes", "liger-kernel", "flash-linear-attention", "vllm")  # fmt: skip
 
 
 def synchronise(device: str) -> None:
@@ -44,49 +45,6 @@ def seconds(
         work()
         durations.append(now(device) - began)
     return durations
-
-
-@contextlib.contextmanager
-def clocked(cls: type[Any], name: str, device: str) -> Iterator[list[tuple[float, Any]]]:
-    """Time every call of a method inside the context, recording (seconds, return value)."""
-    original, calls = getattr(cls, name), list[tuple[float, Any]]()
-
-    @functools.wraps(original)
-    def timed(*args: Any, **kwargs: Any) -> Any:
-        began = now(device)
-        result = original(*args, **kwargs)
-        calls.append((now(device) - began, result))
-        return result
-
-    setattr(cls, name, timed)
-    try:
-        yield calls
-    finally:
-        setattr(cls, name, original)
-
-
-# --- memory --------------------------------------------------------------------------------------------------------
-
-
-def forget_peak(device: str) -> None:
-    if device.startswith("cuda"):
-        torch.cuda.empty_cache()
-        torch.cuda.reset_peak_memory_stats()
-    else:
-        with contextlib.suppress(OSError):
-            Path("/proc/self/clear_refs").write_text("5")
-
-
-def peak(device: str) -> int:
-    """Return the peak bytes since `forget_peak`: allocated tensors on a GPU, or the whole process on a CPU."""
-    if device.startswith("cuda"):
-        return torch.cuda.max_memory_allocated()
-    with contextlib.suppress(OSError):
-        return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
-    return 0
-
-
-# --- limits --------------------------------------------------------------------------------------------------------
 
 
 def limits(device: str) -> dict[str, Any]:
@@ -127,3 +85,8 @@ def versions() -> dict[str, str]:
         with contextlib.suppress(PackageNotFoundError):
             installed[name] = version(name)
     return installed
+
+
+if __name__ == "__main__":
+    machine = {"hardware": hardware(sys.argv[1]), "versions": versions(), "limits": limits(sys.argv[1])}
+    Path("machine.json").write_text(json.dumps(machine))

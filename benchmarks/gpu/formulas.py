@@ -65,7 +65,13 @@ class Shape:
         return self.layer_weights + norms + self.head_weights * (1 if self.tied else 2)
 
 
-SMOLLM2 = Shape(30, 576, 9, 3, 1536, 49152)
+SHAPES = {
+    "tiny": Shape(2, 64, 4, 2, 128, 49152),
+    "135M": Shape(30, 576, 9, 3, 1536, 49152),
+    "1B": Shape(16, 2048, 32, 8, 8192, 128256),
+    "8B": Shape(32, 4096, 32, 8, 14336, 128256, tied=False),
+}
+"""All but the first are those of SmolLM2, Llama 3.2 and Llama 3.1."""
 
 
 def operations(shape: Shape, *, tokens: int, counted: int, pairs: int, mode: str) -> float:

@@ -7,13 +7,10 @@ to change the scores, and the heads are wide enough for fused kernels.
 from __future__ import annotations
 
 import functools
-import json
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.gpu.sizes import tokenizer
 from torch import Tensor
 
 from fairlead.data.rendering.render import Tree
@@ -22,6 +19,7 @@ from fairlead.models.roles import Models
 from fairlead.types import TokenBatch
 
 VOCABULARY = 512
+SPECIAL = ("<pad>", "<eos>", "<unk>")
 LLAMA = {
     "vocab_size": VOCABULARY,
     "hidden_size": 128,
@@ -36,17 +34,29 @@ LLAMA = {
     "eos_token_id": 1,
     "attention_dropout": 0.0,
 }
+WINDOWS = {"sliding_window": 96, "layer_types": ["sliding_attention", "full_attention"]}
 FAMILIES: dict[str, dict[str, Any]] = {
     "llama": LLAMA,
     "mistral": {**LLAMA, "sliding_window": 96},
     "gemma2": {
         **LLAMA,
-        "sliding_window": 96,
-        "layer_types": ["sliding_attention", "full_attention"],
+        **WINDOWS,
         "query_pre_attn_scalar": 32,
         "attn_logit_softcapping": 2.0,
         "final_logit_softcapping": 4.0,
     },
+    "qwen3": LLAMA,
+    "gemma3_text": {**LLAMA, **WINDOWS, "query_pre_attn_scalar": 32},
+    "gpt2": {"vocab_size": VOCABULARY, "n_embd": 128, "n_layer": 2, "n_head": 4, "bos_token_id": 1, "eos_token_id": 1},
+    "qwen3_moe": {**LLAMA, "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64},
+    "gpt_oss": {**LLAMA, **WINDOWS, "num_local_experts": 4, "num_experts_per_tok": 2},
+    "qwen3_5_text": {
+        **LLAMA,
+        "layer_types": ["linear_attention", "full_attention"],
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 2,
+    },
+    "lfm2": {**LLAMA, "layer_types": ["conv", "full_attention"]},
 }
 WEIGHT_STD = 0.15
 """The standard deviation of the weights, which gives attention scores and logits of about one."""
@@ -54,7 +64,17 @@ WEIGHT_STD = 0.15
 
 @functools.cache
 def words() -> Any:
-    return tokenizer(VOCABULARY)
+    """Return a tokenizer in which the word w<i> is token i."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    names = [*SPECIAL, *(f"w{token}" for token in range(len(SPECIAL), VOCABULARY))]
+    backend = Tokenizer(models.WordLevel({name: token for token, name in enumerate(names)}, unk_token=SPECIAL[2]))
+    backend.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    special = dict(zip(("pad_token", "eos_token", "unk_token"), SPECIAL, strict=True))
+    return PreTrainedTokenizerFast(
+        tokenizer_object=backend, clean_up_tokenization_spaces=False, padding_side="left", **special
+    )
 
 
 def create_model(family: str, dtype: torch.dtype = torch.float32) -> Any:
@@ -139,31 +159,3 @@ def largest(actual: Mapping[str, Tensor], expected: Mapping[str, Tensor]) -> flo
 
 def relative(one: float, other: float) -> float:
     return abs(one - other) / max(abs(other), 1e-12)
-
-
-# --- runs ----------------------------------------------------------------------------------------------------------
-
-
-def job(work: Path, device: str, mode: str) -> dict[str, Any]:
-    """Build a job for `training.recipe`, with a small Llama that is saved once and rows of the tiny size."""
-    base = work / "base"
-    if not base.is_dir():
-        create_model("llama").save_pretrained(base)
-        words().save_pretrained(base)
-    return {"size": "tiny", "work": str(work), "device": device, "mode": mode}
-
-
-def trained(recipe: Mapping[str, Any], name: str, **sections: Mapping[str, Any]) -> Any:
-    """Run a recipe to the end with the given overrides."""
-    import fairlead
-
-    merged = dict(recipe)
-    for section, values in ({"run": {"name": name}} | sections).items():
-        merged[section] = {**merged.get(section, {}), **values}
-    return fairlead.train(merged)
-
-
-def logged(result: Any, metric: str = "loss") -> list[float]:
-    """Return the value of a metric at each step of a run."""
-    rows = map(json.loads, Path(result, "metrics.jsonl").read_text().splitlines())
-    return [row[metric] for row in rows if metric in row]

@@ -1,82 +1,89 @@
-"""Worker processes that do their imports in advance, run one job, and write their results to a file."""
+"""Runs commands side by side, each in a folder of its own, with a log and a time limit."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
+import re
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
-ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "true", "TRANSFORMERS_VERBOSITY": "error"}
+from benchmarks.gpu.bench import Bench
 
-
-class Waiting:
-    """A worker process that has started its imports and is waiting for a job."""
-
-    def __init__(self, work: Path, command: list[str], environment: Mapping[str, str]) -> None:
-        number = len(list(work.glob("log-*")))
-        self._log, self._out = work / f"log-{number}.txt", work / f"out-{number}.jsonl"
-        with self._log.open("wb") as log:
-            self._process = subprocess.Popen(
-                command,
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env={**os.environ, **ENVIRONMENT, **environment},
-                cwd=work,
-                start_new_session=True,
-            )
-
-    def ask(self, job: Mapping[str, Any], seconds: float) -> list[dict[str, Any]]:
-        """Run a job and return its messages. If it does not finish, a message with the key ``failed`` gives the
-        reason.
-        """
-        self._out.touch()
-        timed_out = False
-        try:
-            self._process.communicate(json.dumps({**job, "out": str(self._out)}).encode(), max(1.0, seconds))
-        except subprocess.TimeoutExpired:
-            timed_out = True
-        except BrokenPipeError:
-            self._process.wait()
-        finally:
-            self.end()
-        messages = [json.loads(line) for line in self._out.read_text("utf-8").splitlines() if line.endswith("}")]
-        if timed_out:
-            messages.append({"failed": f"stopped after {seconds:.0f} s"})
-        elif self._process.returncode and not any("failed" in message for message in messages):
-            messages.append({"failed": f"ended with status {self._process.returncode}: {self._last_log_line()}"})
-        if any("failed" in message for message in messages):
-            say(self._log.read_text("utf-8", "replace")[-3000:])
-        return messages
-
-    def end(self) -> None:
-        """Kill the process and its children, such as compile workers."""
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
-
-    def _last_log_line(self) -> str:
-        lines = self._log.read_text("utf-8", "replace").strip().splitlines()
-        return lines[-1] if lines else "the process produced no output"
+ROOT = Path(__file__).resolve().parents[2]
+FAIRLEAD = (sys.executable, "-m", "fairlead")
+ENVIRONMENT = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "2", "COLUMNS": "160"}
 
 
-def ours(work: Path) -> Waiting:
-    """Start a worker for one stage. It imports Fairlead from this checkout, whether or not Fairlead is installed."""
+@dataclass(frozen=True, slots=True)
+class Job:
+    name: str
+    commands: Sequence[Sequence[str]]
+    """They run one after the other, until one fails."""
+    seconds: float = 300.0
+
+    @property
+    def file_name(self) -> str:
+        return re.sub(r"\W+", "-", self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    folder: Path
+    seconds: float
+    failure: str | None
+    """Why the job failed, or None if it did not."""
+
+
+def run_job(bench: Bench, job: Job) -> Outcome:
+    folder = bench.work / "jobs" / job.file_name
+    folder.mkdir(parents=True, exist_ok=True)
+    log = bench.logs / f"{job.file_name}.log"
+    began = time.monotonic()
+
+    failure = None
+    for command in job.commands:
+        seconds = min(job.seconds - (time.monotonic() - began), bench.seconds_left)
+        if failure := _run_command(command, folder, log, seconds):
+            break
+
+    seconds = round(time.monotonic() - began, 1)
+    say(f"{job.name}: {failure or 'finished'} ({seconds} s)")
+    return Outcome(folder, seconds, failure)
+
+
+def run_side_by_side(bench: Bench, jobs: Sequence[Job]) -> list[Outcome]:
+    with ThreadPoolExecutor(bench.num_processes) as pool:
+        return list(pool.map(lambda job: run_job(bench, job), jobs))
+
+
+def _run_command(command: Sequence[str], folder: Path, log: Path, seconds: float) -> str | None:
+    if seconds <= 0:
+        return "no time was left"
+
+    # Fairlead is imported from this checkout, whether or not it is installed.
     paths = [str(ROOT / "src"), str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
-    command = [sys.executable, "-m", "benchmarks.gpu.child"]
-    return Waiting(work, command, {"PYTHONPATH": os.pathsep.join(paths)})
+    environment = ENVIRONMENT | dict(os.environ) | {"PYTHONPATH": os.pathsep.join(paths)}
+    with log.open("ab") as output:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": subprocess.STDOUT}
+        process = subprocess.Popen(command, cwd=folder, env=environment, start_new_session=True, **streams)
+    try:
+        status = process.wait(seconds)
+    except subprocess.TimeoutExpired:
+        return f"stopped after {seconds:.0f} s"
+    finally:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)  # This includes the compiler's workers.
+        process.wait()
 
-
-def peer(work: Path, python: str) -> Waiting:
-    return Waiting(work, [python, str(HERE / "peer.py")], {})
+    lines = log.read_text("utf-8", "replace").strip().splitlines() or ["it printed nothing"]
+    return f"ended with status {status}: {lines[-1][:300]}" if status else None
 
 
 def say(text: str) -> None:

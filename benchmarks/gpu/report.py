@@ -17,9 +17,8 @@ def format_report(results: Mapping[str, Any]) -> str:
     versions = ", ".join(f"{name} {version}" for name, version in (results["versions"] or {}).items())
     parts = [
         f"### Fairlead's GPU check: {', '.join(f'{counts[status]} {status}' for status in STATUSES)}",
-        f"{results['hardware']}. It took {sum(results['seconds'].values()):.0f} seconds.",
+        results["hardware"],
         versions,
-        *(f"- {each['what']}: {each['reason']}" for each in results["troubles"] if "peer" not in each["what"]),
     ]
 
     for status in filter(counts.__getitem__, STATUSES):

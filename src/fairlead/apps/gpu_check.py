@@ -25,7 +25,7 @@ def run_gpu_check(device: str = "cuda", options: Sequence[str] = ()) -> bool:
 
     with TemporaryDirectory() as folder:
         written = Path(folder, "report.md")
-        arguments = f"--only checks --size tiny --peer-python none --minutes {MINUTES} --device {device}".split()
+        arguments = f"--only checks --minutes {MINUTES} --device {device}".split()
         files = ["--out", str(Path(folder, "results.json")), "--report", str(written)]
         command = [sys.executable, "-m", "benchmarks.gpu", *arguments, *files, *options]
         process = subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)})
