@@ -103,9 +103,9 @@ test-lowest:
 
 test-vllm: environment test-model
 	@bash scripts/vllm released
-	.venv-vllm-released/bin/python -m pytest -m "" tests/rollout/engines/test_vllm.py tests/rollout/engines/test_vllm_interface.py $(ARGS)
+	.venv-vllm-released/bin/python -m pytest -m "" tests/rollout/vllm/test_vllm.py tests/rollout/vllm/test_vllm_interface.py $(ARGS)
 	@bash scripts/vllm
-	.venv-vllm/bin/python -m pytest -m "" tests/rollout/engines/test_vllm.py tests/real_model/test_vllm.py $(ARGS)
+	.venv-vllm/bin/python -m pytest -m "" tests/rollout/vllm/test_vllm.py tests/real_model/test_vllm.py $(ARGS)
 	.venv/bin/python -m pytest -m "" tests/readers -k vllm
 
 fuzz: environment

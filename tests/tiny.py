@@ -16,7 +16,7 @@ from fairlead.config import AdapterSection, ScratchSection
 from fairlead.data.rendering.render import Tree
 from fairlead.models.loading.load import Base, build, prepare, train_tokenizer
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.native import decoding
+from fairlead.rollout.sampling.decoding import decoding
 
 CPU = torch.device("cpu")
 
@@ -105,4 +105,4 @@ def relative_error(actual: dict[str, torch.Tensor], expected: dict[str, torch.Te
 def check_sampler(models):
     """Run the sampler's one-time check now, so that a test can count the operations of sampling alone."""
     with decoding(models, "policy"):
-        assert models.fast_paths.allows("native_sampler")
+        assert models.fast_paths.allows("joined_decoding")

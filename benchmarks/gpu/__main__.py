@@ -19,12 +19,13 @@ from benchmarks.common.results_file import read_commit
 from benchmarks.gpu.bench import Bench
 from benchmarks.gpu.check_stage import CHECKS, run_checks
 from benchmarks.gpu.commands import time_commands
+from benchmarks.gpu.decoding import time_decoding
 from benchmarks.gpu.processes import Job, run_job, say
 from benchmarks.gpu.report import format_report
 from benchmarks.gpu.runs import try_runs
 from benchmarks.gpu.steps import CASES, time_steps
 
-STAGES = ("checks", "runs", "steps", "commands")
+STAGES = ("checks", "runs", "steps", "decoding", "commands")
 PEERS = ("trl", "unsloth")
 
 
@@ -68,6 +69,8 @@ def run_stage(stage: str, bench: Bench, args: argparse.Namespace, limits: Any) -
         return try_runs(bench)
     if stage == "steps":
         return time_steps(bench, args.cases, limits)
+    if stage == "decoding":
+        return time_decoding(bench, limits)
     return time_commands(bench)
 
 

@@ -20,8 +20,8 @@ from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.loading.load import load_base, prepare
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.vllm import VllmSampler, close_engine
 from fairlead.rollout.measure import measure_tokens
+from fairlead.rollout.vllm.local import VllmSampler, close_engine
 from fairlead.run.memory.meta import META, build_meta_base
 from fairlead.run.memory.other_models import SLEEPING_VLLM_BYTES
 from fairlead.run.memory.trace import training_peaks

@@ -33,7 +33,7 @@ class Rows:
     """The tokens of each demonstration's prompt and response, with the chat template."""
 
     def get_path(self, algorithm: str) -> str:
-        return self.demonstrations if algorithm == "sft" else self.pairs
+        return {"sft": self.demonstrations, "grpo": self.prompts}.get(algorithm, self.pairs)
 
 
 def write_real_rows(bench: Bench, name: str) -> Rows:

@@ -15,12 +15,13 @@ from typing import Any
 
 TARGETS = ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]
 MAX_LENGTH = 2048
+NUM_SAMPLES = 8
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("toolkit", choices=("trl", "unsloth"))
-    parser.add_argument("algorithm", choices=("sft", "dpo"))
+    parser.add_argument("algorithm", choices=("sft", "dpo", "grpo"))
     parser.add_argument("model")
     parser.add_argument("rows", type=Path)
     parser.add_argument("--steps", type=int, required=True)
@@ -29,6 +30,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--num-rows", type=int)
     parser.add_argument("--quantize", action="store_true")
+    parser.add_argument("--new-tokens", type=int)
+    parser.add_argument("--sampler", choices=("static", "continuous"), help="GRPO's default is plain `generate`")
     return parser.parse_args()
 
 
@@ -93,6 +96,24 @@ def read_rows(args: argparse.Namespace, tokenizer: Any) -> list[dict[str, Any]]:
     return rows
 
 
+def choose_algorithm_settings(args: argparse.Namespace) -> dict[str, Any]:
+    if args.algorithm == "sft":
+        return {"max_length": MAX_LENGTH, "completion_only_loss": True}
+    if args.algorithm == "dpo":
+        return {"max_length": MAX_LENGTH, "precompute_ref_log_probs": True}
+
+    # The batch counts responses here, and prompts in the arguments.
+    settings = {"per_device_train_batch_size": NUM_SAMPLES * args.micro_batch_size, "num_generations": NUM_SAMPLES}
+    samplers = {
+        "static": {"cache_implementation": "static"},
+        "continuous": {
+            "use_transformers_continuous_batching": True,
+            "transformers_continuous_batching_config": {"max_memory_percent": 0.1},  # Other jobs share the GPU.
+        },
+    }
+    return settings | {"max_completion_length": args.new_tokens} | samplers.get(args.sampler, {})
+
+
 def main() -> None:
     args = parse_arguments()
     if args.toolkit == "unsloth":  # It must patch the other libraries before they are imported.
@@ -113,25 +134,27 @@ def main() -> None:
         "use_cpu": not on_gpu,
         "gradient_checkpointing": False,
         "optim": "adamw_torch_fused",
-        "max_length": MAX_LENGTH,
         "report_to": [],
         "save_strategy": "no",
         "disable_tqdm": True,
     }
-    settings |= {"completion_only_loss": True} if args.algorithm == "sft" else {"precompute_ref_log_probs": True}
+    settings |= choose_algorithm_settings(args)
 
-    adapter: dict[str, Any] = {}
+    arguments: dict[str, Any] = {}
     if args.toolkit == "trl":
         model, tokenizer = load_with_transformers(args, on_gpu=on_gpu)
         lora = peft.LoraConfig(r=args.rank, lora_alpha=2 * args.rank, target_modules=TARGETS, task_type="CAUSAL_LM")
-        adapter = {"peft_config": lora}
+        arguments = {"peft_config": lora}
         settings["use_liger_kernel"] = on_gpu and importlib.util.find_spec("liger_kernel") is not None
         if on_gpu and args.algorithm == "sft":
             settings |= {"padding_free": True, "max_length": None}
 
-    config, trainer = (trl.SFTConfig, trl.SFTTrainer) if args.algorithm == "sft" else (trl.DPOConfig, trl.DPOTrainer)
+    if args.algorithm == "grpo":
+        arguments["reward_funcs"] = lambda completions, **_: [len(set(each[0]["content"])) / 32 for each in completions]
+
+    config, trainer = (getattr(trl, f"{args.algorithm.upper()}{kind}") for kind in ("Config", "Trainer"))
     rows = datasets.Dataset.from_list(read_rows(args, tokenizer))
-    trainer = trainer(model, args=config(**settings), train_dataset=rows, processing_class=tokenizer, **adapter)
+    trainer = trainer(model, args=config(**settings), train_dataset=rows, processing_class=tokenizer, **arguments)
     trainer.train()
     trainer.save_model("run/model")
 

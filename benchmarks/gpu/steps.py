@@ -16,12 +16,19 @@ from benchmarks.gpu.formulas import LORA, causal_pairs, operations
 from benchmarks.gpu.processes import Job, Outcome, run_job
 from benchmarks.gpu.runs import read_fallbacks
 
-RANKS = {"sft": 16, "dpo": 8}
+RANKS = {"sft": 16, "dpo": 8, "grpo": 16}
 """The ranks of Fairlead's recipes."""
 ONLY_STEPS = ("data.eval_fraction=0", "train.num_samples=0", "train.check_prompts=0", "train.interventions=[]")
 LONG_RUN_STEPS = 100_000
 """Each process plans a long run, and is ended once it has been timed."""
 UNCOMPILED = "fairlead, uncompiled"
+MAX_JOBS_PER_CASE = 6
+NUM_ROUNDS = 3
+"""GRPO takes one step per round, and is timed for this many."""
+NEW_TOKENS = 256
+REHEARSAL_NEW_TOKENS = 4
+TRL_SAMPLERS = ("static", "continuous")
+"""TRL's other ways to sample without vLLM. Each is a peer of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +55,11 @@ CASES = {
         Case("sft", "8B", 16, 8),
         Case("sft", "8B", 16, 8, is_quantised=True),
         Case("dpo", "8B", 16, 2),
+        Case("grpo", "135M", 8, 4),
+        Case("grpo", "1B", 8, 2),
     )
 }
-"""The batch sizes are Fairlead's defaults for 160 and for 2,000 rows."""
+"""The batch sizes are Fairlead's defaults for 160 and for 2,000 rows. GRPO has 8 responses for each of its prompts."""
 
 
 def time_steps(bench: Bench, names: Sequence[str], limits: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
@@ -59,7 +68,7 @@ def time_steps(bench: Bench, names: Sequence[str], limits: Mapping[str, Any]) ->
     rows = inputs.write_real_rows(bench, "epoch")
     models = {size: inputs.write_model(bench, size) for size in dict.fromkeys(CASES[name].size for name in names)}
 
-    with ThreadPoolExecutor(4 * len(names)) as pool:
+    with ThreadPoolExecutor(MAX_JOBS_PER_CASE * len(names)) as pool:
         started: list[tuple[Path, dict[Case, dict[str, tuple[Job, Future[Outcome]]]]]] = []
         for number, cases in enumerate(waves):
             wave = bench.work / f"wave-{number}"
@@ -72,9 +81,9 @@ def time_steps(bench: Bench, names: Sequence[str], limits: Mapping[str, Any]) ->
             started.append((wave, futures))
 
         for wave, futures in started:
-            _lead_wave(wave, [each for by_toolkit in futures.values() for each in by_toolkit.values()])
+            lead_wave(wave, [each for by_toolkit in futures.values() for each in by_toolkit.values()])
             for case, by_toolkit in futures.items():
-                results = {name: _read_result(wave, job, future.result()) for name, (job, future) in by_toolkit.items()}
+                results = {name: read_result(wave, job, future.result()) for name, (job, future) in by_toolkit.items()}
                 yield _compare(bench, case, results, rows, limits)
 
 
@@ -96,26 +105,36 @@ def _list_jobs(bench: Bench, case: Case, wave: Path, model: str, rows: inputs.Ro
         ours.append("model.quantize=4bit")
         theirs.append("--quantize")
 
+    epoch_steps = len(rows.lengths) // batch_size
+    if case.algorithm == "grpo":
+        epoch_steps = NUM_ROUNDS
+        new_tokens = REHEARSAL_NEW_TOKENS if bench.is_rehearsal else NEW_TOKENS
+        ours += [f"grpo.rollout_size={batch_size}", f"grpo.max_new_tokens={new_tokens}", "model.adapter=lora"]
+        ours.append("grpo.reward=benchmarks.common.rewards:variety")
+        theirs.append(f"--new-tokens={new_tokens}")
+
     arguments = {"fairlead": ["fairlead", *ours]} | {peer: [peer, *theirs] for peer in bench.pythons}
+    if case.algorithm == "grpo" and "trl" in bench.pythons:
+        arguments |= {f"trl, {sampler}": ["trl", *theirs, f"--sampler={sampler}"] for sampler in TRL_SAMPLERS}
     if case.size != "8B":  # A further copy of that model would not fit.
         arguments[UNCOMPILED] = ["fairlead", *ours, "model.compile=false"]
 
     jobs: dict[str, Job] = {}
     for toolkit, command in arguments.items():
         name = f"{case.name}, {toolkit}"
-        timer = [str(Path(__file__).with_name("timed.py")), str(wave), name, str(len(rows.lengths) // batch_size)]
-        jobs[toolkit] = Job(name, [[bench.get_python(toolkit), *timer, *command]], bench.seconds)
+        timer = [str(Path(__file__).with_name("timed.py")), str(wave), name, str(epoch_steps)]
+        jobs[toolkit] = Job(name, [[bench.get_python(command[0]), *timer, *command]], bench.seconds)
     return jobs
 
 
-def _lead_wave(wave: Path, jobs: Sequence[tuple[Job, Future[Outcome]]]) -> None:
+def lead_wave(wave: Path, jobs: Sequence[tuple[Job, Future[Outcome]]]) -> None:
     (wave / "start").touch()
     while not all(future.done() or (wave / f"{job.name}.ready").exists() for job, future in jobs):
         time.sleep(0.1)
     (wave / "all-ready").touch()
 
 
-def _read_result(wave: Path, job: Job, outcome: Outcome) -> dict[str, Any]:
+def read_result(wave: Path, job: Job, outcome: Outcome) -> dict[str, Any]:
     file = wave / f"{job.name}.json"
     result = json.loads(file.read_bytes()) if file.is_file() else {}
     if outcome.failure:
@@ -130,7 +149,7 @@ def _compare(
 ) -> dict[str, Any]:
     comparison: dict[str, Any] = {"case": case.name, "batch_size": case.batch_size, "toolkits": results}
     ours = results["fairlead"].get("step_ms")
-    peers = {peer: results[peer]["step_ms"] for peer in bench.pythons if "step_ms" in results[peer]}
+    peers = {name: each["step_ms"] for name, each in results.items() if "step_ms" in each and "fairlead" not in name}
     if ours and peers:
         fastest = min(peers, key=peers.__getitem__)
         comparison |= {"fastest_peer": fastest, "speed_ratio": round(peers[fastest] / ours, 2)}

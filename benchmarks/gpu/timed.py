@@ -60,7 +60,7 @@ def summarise_profile(profiler: Any, num_steps: int) -> dict[str, Any]:
 class StepTimer:
     """A hook that runs after each step of an optimizer, and ends the process once it has its figures."""
 
-    def __init__(self, wave: Path, name: str, epoch_steps: int) -> None:
+    def __init__(self, wave: Path, name: str, epoch_steps: int, *, profiles: bool) -> None:
         import torch
 
         self._torch = torch
@@ -68,6 +68,7 @@ class StepTimer:
         self._wave = wave
         self._name = name
         self._epoch_steps = epoch_steps
+        self._profiles = profiles
         self._began = time.perf_counter()
         self._ends: list[float] = []
         self._result: dict[str, Any] = {}
@@ -85,6 +86,8 @@ class StepTimer:
 
         if step == 2 * epoch:
             self._record_steps(optimizer)
+            if not self._profiles:
+                os._exit(0)
             activity = self._torch.profiler.ProfilerActivity
             self._profiler = self._torch.profiler.profile(activities=[activity.CUDA if self._on_gpu else activity.CPU])
             self._profiler.start()
@@ -134,7 +137,8 @@ def main(wave: str, name: str, epoch_steps: str, toolkit: str, *arguments: str) 
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
     wait_for(Path(wave, "start"))
-    register_optimizer_step_post_hook(StepTimer(Path(wave), name, int(epoch_steps)))
+    profiles = toolkit == "fairlead" or "grpo" not in arguments  # A peer's round launches a million kernels.
+    register_optimizer_step_post_hook(StepTimer(Path(wave), name, int(epoch_steps), profiles=profiles))
     if toolkit == "fairlead":
         sys.argv = [toolkit, *arguments]
         runpy.run_module("fairlead", run_name="__main__")

@@ -23,7 +23,7 @@ from fairlead.config.schema import MAX_CHECK_PROMPTS
 from fairlead.results.diagnostics.damage import FIRST_LOOK, GREEDY, SCORED, CheckRecord
 from fairlead.results.diagnostics.defects import Measurement
 from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
-from fairlead.rollout.engines.native import Job
+from fairlead.rollout.sampling.requests import Job
 from fairlead.run.loading.build import PythonInputs, assemble
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.evidence import RunEvidence

@@ -13,7 +13,8 @@ from fairlead.algorithms.shared.measurement.response_cache import sample_with_ca
 from fairlead.config import AdapterSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.native import Job, NativeSampler
+from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.sampling.requests import Job
 from fairlead.types import Prompt, Sampling
 
 pytestmark = pytest.mark.whole_runs

@@ -188,7 +188,7 @@ def test_a_job_ends_with_the_reason_of_its_first_failure(bench, code, seconds, f
 
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
-@pytest.mark.parametrize("stage", ["checks", "runs", "steps", "commands"])
+@pytest.mark.parametrize("stage", ["checks", "runs", "steps", "decoding", "commands"])
 def test_each_stage_can_be_rehearsed_on_the_cpu(stage, tmp_path):
     rows = [{"prompt": f"What is {n} + 1?", "chosen": f"It is {n + 1}.", "rejected": "No idea."} for n in range(48)]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))

@@ -18,7 +18,7 @@ from tests.census.models import list_model_types
 from tests.devices import gpu_packages
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "families.md"
-COLUMNS = ("packing", "continuous_batching", "chunked_head", "native_sampler", "streaming_merge", "memory_trace")
+COLUMNS = ("packing", "continuous_batching", "chunked_head", "joined_decoding", "streaming_merge", "memory_trace")
 REQUIRED_SHARE = 0.95
 
 

@@ -88,7 +88,7 @@ def test_online_algorithms_sample_what_they_train_on(family_folder, algorithm):
         family_folder / algorithm,
         build_online_settings(algorithm, family_folder / "reward"),
     )
-    assert "native_sampler" not in read_fallbacks(result.path)
+    assert "joined_decoding" not in read_fallbacks(result.path)
     if algorithm == "grpo":  # It trains all weights.
         assert result.summary["metrics"]["rollout/sampler_difference"]["mean"] < 1e-4
         compare_policy(result.path, load_plain(family_folder.name, result.path / "model"))

@@ -60,8 +60,21 @@ def _differentiate(gradient, query, key, value, _out, _lse, *layout):
     return grad_query, grad_key, grad_value
 
 
+def _attend_to_cache(query, key, value, query_ends, key_starts, max_q, max_k, *_, seqused_k, scale=None, **window):
+    """Like the real kernel, this reads only the first ``seqused_k`` keys of each sequence."""
+    assert max_q == 1 and max_k >= seqused_k.max() and (seqused_k <= key_starts.diff()).all()
+    assert query.dtype == key.dtype and query.dtype.itemsize == 2 and seqused_k.is_contiguous()
+    assert key_starts.dtype == seqused_k.dtype == torch.int32
+    used = torch.cat([torch.arange(start, start + size) for start, size in zip(key_starts, seqused_k, strict=False)])
+    key_ends = torch.nn.functional.pad(seqused_k.cumsum(0), (1, 0)).int()
+    reach = (window.get("window_size_left", -1), 0)
+    output, *others = _attend(query, key[used], value[used], query_ends, key_ends, 1, max_k, False, scale, reach)
+    return output, *others, *others
+
+
 @functools.cache
 def register_varlen_kernels():
+    torch.library.register_kernel("aten::_flash_attention_forward", "cpu", _attend_to_cache)
     torch.library.register_kernel("torch_attn::_varlen_attn", "cpu", _attend)
     torch.library.register_kernel("torch_attn::_varlen_attn_backward", "cpu", _differentiate)
 
@@ -75,15 +88,25 @@ class RecordedGraph(TorchDispatchMode):
     def __init__(self):
         super().__init__()
         self.operations = []
+        self._overwritten = []
         RecordedGraph.captures += 1
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         if operator in (torch.ops.aten._local_scalar_dense.default, torch.ops.aten.nonzero.default):
             raise RuntimeError("operation not permitted when stream is capturing")
+        if args and operator._schema.arguments[0].is_write and isinstance(args[0], torch.Tensor):
+            self._overwritten.append((_alias(args[0]), args[0].detach().clone()))
         result = operator(*args, **(kwargs or {}))
         if not operator.is_view:
             self.operations.append((operator, *tree_map_only(torch.Tensor, _alias, (args, kwargs or {}, result))))
         return result
+
+    def __exit__(self, *error):
+        """A real capture executes nothing."""
+        super().__exit__(*error)
+        while self._overwritten:
+            tensor, values = self._overwritten.pop()
+            tensor.copy_(values)
 
     def capture_begin(self, **_):
         self.__enter__()
@@ -125,5 +148,6 @@ def imitate_kernels(monkeypatch):
     """Let the CPU choose attention and linear layers as a GPU does. Layers that need flex attention use SDPA."""
     register_varlen_kernels()
     monkeypatch.setattr(devices, "has_cuda_kernels", lambda device: device == devices.CPU)
+    monkeypatch.setattr(Backend, "merges_for_decoding", True)
     monkeypatch.setattr(devices, "estimate_bandwidth", lambda _: 1e12)
     monkeypatch.setattr("fairlead.models.fast.gpu_attention.has_flex", lambda _: False)

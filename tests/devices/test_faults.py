@@ -12,8 +12,8 @@ from fairlead.apps.inspection.plans import inspect_recipe
 from fairlead.errors import TrainingError
 from fairlead.models.fast import gpu_attention, kernels
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.slot_decoder import SlotDecoder
 from fairlead.rollout.policy import load_policy
+from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.utils import devices
 from tests.census.check import CPU, PAIRS, read_fallbacks, train
 from tests.census.models import build_model, build_tokenizer, save_checkpoint
@@ -120,7 +120,7 @@ def limit_memory(monkeypatch, rows):
 
     monkeypatch.setattr(Models, "forward", limited_forward)
     monkeypatch.setattr(
-        SlotDecoder, "start", lambda self, waiting: require_room(self._cache.num_slots) or start(self, waiting)
+        SlotDecoder, "start", lambda self, waiting: require_room(self.cache.num_slots) or start(self, waiting)
     )
 
 

@@ -54,8 +54,7 @@ def test_a_run_with_joined_projections_and_graphs_follows_the_plain_run(algorith
     expected = train_algorithm(algorithm, base, tmp_path / "plain")
     cuda_stand_ins.imitate_kernels(monkeypatch)
     cuda_stand_ins.imitate_graphs(monkeypatch)
-    monkeypatch.setattr("fairlead.rollout.engines.cuda_graphs.can_capture", lambda *_: False)
-    monkeypatch.setattr("fairlead.rollout.engines.native.can_capture", lambda *_: False)
+    monkeypatch.setattr("fairlead.rollout.sampling.cuda_graphs.can_capture", lambda *_: False)
     run = train_algorithm(algorithm, base, tmp_path / "fast")
 
     assert read_used_paths(run.path) >= {"joined_projections", "pass_graphs", "compiled_attention"}

@@ -8,7 +8,7 @@ from fairlead.models.fast.checks import PATHS, install_fast_paths
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.quantize import prepare_quantised
 from fairlead.ops import half_precision
-from fairlead.rollout.engines import cuda_graphs
+from fairlead.rollout.sampling import cuda_graphs
 from tests.census.models import build_model
 from tests.tiny import CPU, build_tiny_base
 

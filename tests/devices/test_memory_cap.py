@@ -16,7 +16,7 @@ from fairlead.algorithms.shared.offline import reference
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import MemoryLimitError, Terminated
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.slots import SlotCache
+from fairlead.rollout.sampling.slots import SlotCache
 from fairlead.run.loading import length_limit
 from fairlead.run.memory import sizes, trace
 from fairlead.trl import DPOConfig, DPOTrainer

@@ -77,7 +77,7 @@ def test_a_legacy_console_prints_any_text_and_an_unexpected_error_points_to_doct
 def test_doctor_lists_the_fast_paths_with_their_reasons():
     lines = []
     assert run_doctor(settings=["model.kernels=none"], write=lines.append), lines
-    assert {"  packing: used", "  native_sampler: used", "  kernels: not used (model.kernels=none)"} <= {*lines}
+    assert {"  packing: used", "  joined_decoding: used", "  kernels: not used (model.kernels=none)"} <= {*lines}
 
 
 def test_doctor_reports_a_failure_without_secrets(monkeypatch):

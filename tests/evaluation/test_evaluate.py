@@ -19,8 +19,8 @@ from fairlead.evaluation.responses import SampledRun
 from fairlead.models import precision
 from fairlead.models.loading import load
 from fairlead.rollout.engines.native import NativeSampler
-from fairlead.rollout.engines.slot_decoder import SlotDecoder
 from fairlead.rollout.rewards.reward_model import ModelReward
+from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.run.train import train
 from fairlead.types import Prompt, Rollout
 

@@ -24,7 +24,7 @@ from fairlead.images.markers import to_marker
 from fairlead.images.store import store_image
 from fairlead.models import image_inputs
 from fairlead.rollout.endpoint import _build_content
-from fairlead.rollout.engines.packed_linear import prepack_linears
+from fairlead.rollout.sampling.products import prepack_linears
 from tests.census.models import save_checkpoint
 from tests.images.plain import ROWS, compute_plain_logprobs, process
 from tests.images.tiny import FAMILIES, draw

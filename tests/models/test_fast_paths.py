@@ -44,7 +44,7 @@ FAULTS = {
     "kernels": ("models.fast.kernels.CPU_KERNELS", kernels.Kernels(fail, fail, fail, False)),
     "packing": ("models.fast.attention._attend_by_segments", lambda query, *_: query),
     "chunked_head": ("models.lm_head.LogitTransform.of", fail),
-    "native_sampler": ("rollout.engines.layer_step.apply_rotary", lambda states, *_: states),
+    "joined_decoding": ("rollout.sampling.cpu._build_packed", lambda weight, *_: lambda rows: -rows @ weight.T),
 }
 
 
@@ -120,8 +120,8 @@ def test_the_generic_path_gives_the_same_outputs_and_gradients():
 @pytest.mark.sample("qwen3")
 @pytest.mark.parametrize("family", ["qwen3", "lfm2"])
 def test_every_decoding_path_samples_the_same_texts(family):
-    paths, texts = ("native_sampler", "batched_cache", "cache"), set()
-    for count in range(4):
+    paths, texts = ("continuous_batching", "joined_decoding", "batched_cache", "cache"), set()
+    for count in range(5):
         models = build_models(family, *paths[:count])
         sampler = NativeSampler(models, Renderer(models.tokenizer, max_length=99))
         sampling = Sampling(8, shortest_limit=1)

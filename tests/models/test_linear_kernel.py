@@ -12,7 +12,7 @@ from fairlead.models.fast import kernels
 from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from fairlead.ops import onednn, onednn_training
-from fairlead.rollout.engines.packed_linear import is_linear
+from fairlead.rollout.sampling.products import is_linear
 from tests.families import build_plain_model
 from tests.tiny import CPU, build_tiny_tokenizer
 

@@ -11,7 +11,7 @@ from fairlead.models.roles import Models
 from tests.census.check import CPU, compare_gradients
 from tests.census.models import build_model, build_tokenizer
 from tests.models.packed_families import FAMILIES, build_family
-from tests.rollout.engines.sampling import assert_same, sample
+from tests.rollout.sampling.responses import assert_same, sample
 
 LONG = {"max_position_embeddings": 32768, "num_hidden_layers": 2}
 
@@ -36,7 +36,7 @@ def test_continuous_batching_gives_the_responses_of_the_models_own_cache(family)
     models = Models(prepare(build_family(family), build_tokenizer(), None, CPU), ("policy",))
     actual = sample(models, num_samples=1)
     assert models.fast_paths.as_dict()["continuous_batching"]["used"]
-    models.fast_paths.disable("native_sampler", "for comparison", quiet=True)
+    models.fast_paths.disable("continuous_batching", "for comparison", quiet=True)
     assert_same(actual, sample(models, num_samples=1), 1e-4)
 
 

@@ -25,9 +25,9 @@ from fairlead.models.loading.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.precision import choose_dtype
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
-from fairlead.rollout.engines import frozen_weights, packed_linear
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
+from fairlead.rollout.sampling import cpu
 from fairlead.types import Prompt, Sampling
 from tests.tiny import (
     CPU,
@@ -200,9 +200,9 @@ def test_4bit_layers_that_multiply_in_bfloat16_are_not_in_full_precision(folder)
 
 @pytest.fixture
 def copy_tiny_weights(monkeypatch):
-    if not frozen_weights.is_available():
+    if not cpu.has_half_kernel():
         pytest.skip("this build of torch has no FBGEMM")
-    monkeypatch.setattr(frozen_weights, "MIN_ELEMENTS", 1)
+    monkeypatch.setattr(cpu, "MIN_HALF_ELEMENTS", 1)
 
 
 @pytest.mark.parametrize("family", ["llama", "qwen2"], ids=["no bias", "bias"])
@@ -218,24 +218,24 @@ def test_copies_of_8bit_layers_give_the_outputs_of_the_layers(tmp_path, copy_tin
     attention = next(module for module in models.modules() if hasattr(module, "q_proj"))
     layers, states = [attention.q_proj, attention.k_proj, attention.v_proj], torch.randn(3, 64)
     with models.use(role):
-        matmul = frozen_weights.FrozenWeights().build_matmul(layers)
+        matmul = cpu.CpuMatmuls().build(layers, 3, may_copy=True)
         torch.testing.assert_close(matmul(states), torch.cat([layer(states) for layer in layers], -1))
 
 
 def test_only_a_small_8bit_model_decodes_from_copies(folder, monkeypatch, copy_tiny_weights):
-    packed, pack = set(), frozen_weights._pack_int8
-    monkeypatch.setattr(frozen_weights, "_pack_int8", lambda layers, bias: packed.update(layers) or pack(layers, bias))
+    packed, pack = set(), cpu._pack_int8
+    monkeypatch.setattr(cpu, "_pack_int8", lambda layers, bias: packed.update(layers) or pack(layers, bias))
     responses, notices = sample_with_notices(folder, "8bit")
     assert len(packed) == 2 * 7 and notices == []
     packed.clear()
-    monkeypatch.setattr(packed_linear, "MAX_BYTES", 1)
+    monkeypatch.setattr(cpu, "MAX_BYTES", 1)
     assert sample_with_notices(folder, "8bit") == (responses, []) and not packed
 
 
 def test_sampling_falls_back_with_one_notice_if_the_8bit_copies_are_wrong(folder, monkeypatch, copy_tiny_weights):
     expected, _ = sample_with_notices(folder, "8bit")
-    pack = frozen_weights._pack_int8
-    monkeypatch.setattr(frozen_weights, "_pack_int8", lambda *args: lambda states: pack(*args)(states).flip(-1))
+    pack = cpu._pack_int8
+    monkeypatch.setattr(cpu, "_pack_int8", lambda *args: lambda states: pack(*args)(states).flip(-1))
     actual, notices = sample_with_notices(folder, "8bit")
     assert actual == expected and len(notices) == 1
 
@@ -261,7 +261,7 @@ def test_sampling_falls_back_with_one_notice_if_the_4bit_tiles_fail(folder, monk
 
     expected, notices = sample_with_notices(folder, "4bit")
     assert notices == []
-    monkeypatch.setattr(packed_linear, "build_tiled_matmul", build_faulty_matmul)
+    monkeypatch.setattr(cpu, "build_tiled_matmul", build_faulty_matmul)
     actual, notices = sample_with_notices(folder, "4bit")
     assert actual == expected and len(notices) == 1
 

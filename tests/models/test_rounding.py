@@ -15,7 +15,7 @@ from fairlead.models.loading.load import load_base, load_causal, load_tokenizer
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.merged_weights import merge_policy_weights
+from fairlead.rollout.vllm.weights import merge_policy_weights
 from tests.models.merge.helpers import load_plain, load_with_peft, save_adapter, save_base
 
 

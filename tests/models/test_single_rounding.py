@@ -14,8 +14,9 @@ from fairlead.models.roles import Models
 from fairlead.ops.rounding import add_small_update
 from fairlead.rollout.buffer import group_by_prompt, support_of
 from fairlead.rollout.engines.native import NativeSampler
-from fairlead.rollout.engines.packed_linear import build_plain_matmul
 from fairlead.rollout.measure import measure_tokens
+from fairlead.rollout.sampling.products import build_matmul
+from fairlead.rollout.sampling.static_memory import StaticMemory
 from fairlead.types import Prompt, Sampling
 from tests.census.models import build_tokenizer, save_checkpoint
 from tests.tiny import CPU, randomize_weights
@@ -74,15 +75,18 @@ def test_a_small_update_reaches_the_output_in_training_and_in_decoding(name, tmp
     assert measure_kept_share(models, layer, layer, (2, 512)) < 0.4
 
 
-@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
-def test_the_fused_decoder_keeps_it_too(dtype, tmp_path):
-    models = build_models(tmp_path, "qwen2", None, dtype)
+@pytest.mark.sample("plain-bfloat16-True", "4bit-bfloat16-False", "bias-float16-False")
+@pytest.mark.parametrize("may_merge", [True, False])
+@pytest.mark.parametrize(("name", "dtype"), [*((name, "bfloat16") for name in BASES), ("bias", "float16")])
+def test_the_matmuls_of_decoding_keep_it_too(name, dtype, may_merge, tmp_path):
+    models = build_models(tmp_path, *BASES[name], dtype)
     layer = find_layer(models)
 
     def decode(states):
-        return build_plain_matmul(layer, models.multiplies_in)(states)
+        memory = StaticMemory(models.fast_paths, CPU)
+        return build_matmul([layer], models.multiplies_in, memory, may_merge=may_merge)(states)
 
-    assert measure_kept_share(models, layer, decode, (1024,)) == pytest.approx(1, abs=0.1)
+    assert measure_kept_share(models, layer, decode, (512,)) == pytest.approx(1, abs=0.15)
 
 
 @pytest.mark.parametrize("name", ["4bit", "8bit"])

@@ -80,10 +80,10 @@
   old: '        self._used += 1'
   new: '        self._used += 2'
 - name: 'rollout/collect.py, line 214: 0 -> 1'
-  file: rollout/engines/continuous.py
+  file: rollout/sampling/loop.py
   old: 'process_logits(logits, sampling, (), 0)'
   new: 'process_logits(logits, sampling, self._renderer.ends, 1)'
-- name: 'rollout/engines/packed_linear.py, line 108: False -> True'
+- name: 'rollout/sampling/products.py, line 108: False -> True'
   file: ops/onednn.py
   old: "    except (AttributeError, RuntimeError):\n        return False"
   new: "    except (AttributeError, RuntimeError):\n        return True"
@@ -120,7 +120,7 @@
   file: rollout/engines/teacher.py
   old: ids = response if rollout.finished or len(response) == 1 else response[:-1]
   new: ids = response if rollout.finished or len(response) == 2 else response[:-1]
-- name: 'rollout/engines/vllm.py, line 56, since moved to rollout/settings.py: not -> nothing'
+- name: 'rollout/vllm/local.py, line 56, since moved to rollout/settings.py: not -> nothing'
   file: rollout/settings.py
   old: '        if self.engine == "vllm" and self.top_p < 1.0 and not self.top_k:'
   new: '        if self.engine == "vllm" and self.top_p < 1.0 and self.top_k:'

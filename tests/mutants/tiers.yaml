@@ -201,19 +201,19 @@ ops/scores.py:
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_reward_heads.py
 rollout/engines/kv_cache.py:
-- tests/rollout/engines/test_continuous.py
+- tests/rollout/sampling/test_continuous.py
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_packed_linear.py
-- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_matmuls.py
+- tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
-rollout/engines/logits.py:
+rollout/sampling/responses.py:
 - tests/rollout/engines/test_hf_generate.py
-- tests/rollout/engines/test_continuous.py
+- tests/rollout/sampling/test_continuous.py
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_packed_linear.py
-- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_matmuls.py
+- tests/rollout/sampling/test_stop_strings.py
 rollout/buffer.py:
 - tests/rollout/test_collect.py
 - tests/algorithms/test_online.py
@@ -229,42 +229,42 @@ rollout/measure.py:
 - tests/algorithms/test_online.py
 - tests/rollout/engines/test_native.py
 - tests/algorithms/test_raft.py
-rollout/engines/fused_layers.py:
+rollout/sampling/layers.py:
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_packed_linear.py
-- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_matmuls.py
+- tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
 rollout/engines/layer_step.py:
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_static_steps.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_static_steps.py
 rollout/engines/native.py:
-- tests/rollout/engines/test_continuous.py
+- tests/rollout/sampling/test_continuous.py
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_packed_linear.py
-- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_matmuls.py
+- tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
-rollout/engines/continuous.py:
-- tests/rollout/engines/test_continuous.py
+rollout/sampling/loop.py:
+- tests/rollout/sampling/test_continuous.py
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_packed_linear.py
-- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_matmuls.py
+- tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
 ops/onednn.py:
-- tests/rollout/engines/test_packed_linear.py
+- tests/rollout/sampling/test_matmuls.py
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
 rollout/engines/decoder.py:
-- tests/rollout/engines/test_continuous.py
+- tests/rollout/sampling/test_continuous.py
 - tests/rollout/engines/test_native.py
-- tests/rollout/engines/test_fused_layers.py
-- tests/rollout/engines/test_packed_linear.py
-- tests/rollout/engines/test_stop_strings.py
+- tests/rollout/sampling/test_layers.py
+- tests/rollout/sampling/test_matmuls.py
+- tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
 rollout/rewards/validate.py:
 - tests/rollout/rewards/test_functions.py
@@ -292,8 +292,8 @@ rollout/settings.py:
 - tests/rollout/engines/test_native.py
 - tests/algorithms/test_online.py
 - tests/rollout/rewards/test_settings.py
-rollout/engines/stop_strings.py:
-- tests/rollout/engines/test_stop_strings.py
+rollout/sampling/stop_strings.py:
+- tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_native.py
 rollout/store.py:
 - tests/rollout/test_store.py

@@ -752,37 +752,37 @@
   new: math.exp2(min(
 
 - name: the temperature multiplies
-  file: rollout/engines/logits.py
+  file: rollout/sampling/responses.py
   old: logits.div_(sampling.temperature)
   new: logits.mul_(sampling.temperature)
   peers: 7
 
 - name: a response may end before its minimum
-  file: rollout/engines/continuous.py
+  file: rollout/sampling/loop.py
   old: logits[:, end].masked_fill_(is_early, -torch.inf)
   new: pass
   peers: 24
 
 - name: the log-probabilities of generate ignore the minimum length
-  file: rollout/engines/logits.py
+  file: rollout/sampling/responses.py
   old: logits[:early, end] = -torch.inf
   new: logits[:early, end] += 0.0
   peers: 24
 
 - name: what could not be drawn is not recorded
-  file: rollout/engines/logits.py
+  file: rollout/sampling/responses.py
   old: (*renderer.ends * early, *[-1] * ((length - early) * len(renderer.ends))) if early else None
   new: None
   peers: 24
 
 - name: what was cut is not recorded
-  file: rollout/engines/logits.py
+  file: rollout/sampling/responses.py
   old: tuple(drawn.kept) if is_truncated(sampling) else None
   new: None
   peers: 7
 
 - name: text goes on after the end of sequence
-  file: rollout/engines/continuous.py
+  file: rollout/sampling/loop.py
   old: if token in self._renderer.ends or is_stopped
   new: if is_stopped
   peers: 23
@@ -793,7 +793,7 @@
   new: -len(requests)
 
 - name: a stop string across tokens is missed
-  file: rollout/engines/stop_strings.py
+  file: rollout/sampling/stop_strings.py
   old: '[*self._tails[row][1 - self._window :], token]'
   new: '[token]'
   peers: 25

@@ -7,10 +7,11 @@ import sys
 
 import pytest
 import torch
+from tests.operations import Operations
 from torch import Tensor
 
 from fairlead.ops.sampling import (
-    keep_top,
+    keep_top_p,
     kept_tokens,
     keyed_uniform,
     permutation,
@@ -18,6 +19,8 @@ from fairlead.ops.sampling import (
     stream_key,
     token_uniforms,
 )
+from fairlead.rollout.sampling.draws import Choice, restrict_logits
+from fairlead.types import Sampling
 
 MASK = (1 << 64) - 1
 
@@ -224,6 +227,11 @@ def test_the_ends_of_the_unit_interval_sample_tokens_with_nonzero_probability(un
 # --- truncation ----------------------------------------------------------------------------------------------------
 
 
+def keep_top(logits, *, top_k, top_p):
+    settings = [Sampling(1, top_k=top_k, top_p=top_p)] * len(logits)
+    return restrict_logits(logits, Choice.of(settings, (), logits.device))
+
+
 def find_kept_tokens(probabilities: list[float], *, top_k: int = 0, top_p: float = 1.0) -> list[int]:
     logits = torch.tensor([probabilities]).log()
     result = keep_top(logits, top_k=top_k, top_p=top_p)
@@ -274,6 +282,33 @@ def test_the_kept_set_matches_a_stable_sort_of_the_full_vocabulary(top_k: int, t
         assert set(truncated.isfinite().nonzero()[:, 0].tolist()) == expected
         sizes.append(len(expected))
     assert min(sizes) < 30 and max(sizes) > 250
+
+
+@pytest.mark.parametrize("num_candidates", [1, 256], ids=["whole vocabulary", "candidates first"])
+@pytest.mark.parametrize("spread", [0.5, 4.0])
+def test_top_p_finds_the_nucleus_of_a_large_vocabulary_without_sorting_it(spread, num_candidates, monkeypatch):
+    monkeypatch.setattr("fairlead.ops.sampling.TOP_P_CANDIDATES", num_candidates)
+    logits = spread * torch.randn(6, 50_000, generator=torch.Generator().manual_seed(0))
+    logits[:, ::7] = -torch.inf
+    top_p = torch.tensor([1e-6, 0.2, 0.5, 0.9, 0.999, 1.0])
+    with Operations() as operations:
+        kept = keep_top_p(logits, top_p).isfinite()
+    assert all(each.given[0].shape[1] <= 256 for each in operations.seen if "sort" in each.name)
+
+    probs = logits.double().softmax(1)
+    least_kept = probs.where(kept, 1).amin(1)
+    mass = (probs * kept).sum(1)
+    assert (mass > top_p - 1e-5).all() and (mass - least_kept < top_p + 1e-5).all()
+    assert (probs.where(~kept, 0).amax(1) <= least_kept * (1 + 1e-5)).all()
+    assert kept[-1].equal(logits[-1].isfinite())
+
+
+def test_the_rows_of_a_batch_can_have_different_settings():
+    settings = [Sampling(1), Sampling(1, top_k=1), Sampling(1, top_k=3), Sampling(1, top_p=0.51)]
+    settings += [Sampling(1, top_p=0.51, temperature=0.5), Sampling(2, top_k=1, min_new_tokens=1)]
+    logits = restrict_logits(torch.tensor([SKEWED] * 6).log(), Choice.of(settings, (1,), torch.device("cpu")))
+    kept = [row.isfinite().nonzero()[:, 0].tolist() for row in logits]
+    assert kept == [[0, 1, 2, 3, 4], [1], [0, 1, 3], [1, 3], [1], [3]]
 
 
 def test_each_row_is_truncated_independently() -> None:

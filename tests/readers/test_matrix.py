@@ -24,9 +24,9 @@ from fairlead.inference.export.llama_cpp import is_installed, run_server
 from fairlead.inference.export.run import export
 from fairlead.models.loading.load import load_causal
 from fairlead.models.merge import merge
-from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
+from fairlead.rollout.sampling.responses import add_model_end_tokens
 from fairlead.types import Prompt, Sampling
 
 pytestmark = pytest.mark.slow

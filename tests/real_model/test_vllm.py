@@ -20,8 +20,8 @@ from benchmarks.speed.servers import serve
 from safetensors.torch import load_file
 
 import fairlead
-from fairlead.rollout.engines import vllm
 from fairlead.rollout.policy import load_policy
+from fairlead.rollout.vllm import local as vllm
 from fairlead.types import Prompt, Sampling
 
 pytestmark = [

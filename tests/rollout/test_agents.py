@@ -24,7 +24,6 @@ from fairlead.errors import ConfigError, TrainingError
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.rollout.agents.agent import Agent
 from fairlead.rollout.buffer import Experience, group_by_prompt
-from fairlead.rollout.engines import slot_decoder
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.episodes.sampler import EpisodeSampler
@@ -32,6 +31,7 @@ from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.rewards.environment import list_own_rewards
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields
+from fairlead.rollout.sampling import slot_decoder
 from fairlead.types import Prompt, Sampling, has_branches, interleave, split_branches
 from fairlead.utils import messages as log
 

@@ -19,8 +19,6 @@ from fairlead.data.rendering.tool_calls import ToolCall, find_call_syntax
 from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import Experience, group_by_prompt, select_support, support_of
-from fairlead.rollout.engines import slot_decoder, slots
-from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.episodes.sampler import EpisodeSampler
@@ -28,6 +26,8 @@ from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows
+from fairlead.rollout.sampling import bands, slot_decoder
+from fairlead.rollout.sampling.responses import SampledTokens
 from fairlead.types import Demonstration, Prompt, Sampling, interleave
 
 CPU = torch.device("cpu")
@@ -61,8 +61,7 @@ def assert_logprobs_are_those_of_the_whole_sequence(models, rollouts, tolerance=
 
 @pytest.fixture(autouse=True)
 def small_bands(monkeypatch):
-    for module in (slots, slot_decoder):
-        monkeypatch.setattr(module, "BAND", 2)
+    monkeypatch.setattr(bands, "BAND", 2)
 
 
 @pytest.mark.parametrize("disabled", ["kept_cache", "continuous_batching"])

@@ -18,9 +18,6 @@ from fairlead.errors import ConfigError, TrainingError
 from fairlead.ops.sampling import unpack_masks
 from fairlead.rollout.agents.agent import Agent
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, select_support, support_of
-from fairlead.rollout.engines.controls import add_masks
-from fairlead.rollout.engines.grammars import GrammarState
-from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
@@ -28,6 +25,9 @@ from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.protocol.requests import Structure
 from fairlead.rollout.protocol.structure import build_grammar
+from fairlead.rollout.sampling.controls import add_masks
+from fairlead.rollout.sampling.grammars import GrammarState
+from fairlead.rollout.sampling.responses import SampledTokens
 from fairlead.types import Prompt, Sampling
 
 

@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 from tests.end_to_end.rows import PROMPTS, SETTINGS, brevity
 from tests.end_to_end.scripted_runs import HELP, MOSTLY_HELPS, REFUSAL, respond, salvage, train_to_decline
 from tests.ranks import launch_ranks
-from tests.rollout.engines.fake_vllm import FakeVllm
+from tests.rollout.vllm.fake_vllm import FakeVllm
 from tests.scripted import save_scripted_model
 from tests.tiny import build_tiny_base
 

@@ -7,7 +7,7 @@ from tests.census.check import read_fallbacks
 from tests.census.models import save_checkpoint
 from transformers import BitsAndBytesConfig
 
-from fairlead.rollout.engines.slots import SlotCache
+from fairlead.rollout.sampling.slots import SlotCache
 from fairlead.trl import GRPOConfig, GRPOTrainer
 
 

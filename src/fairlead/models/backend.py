@@ -42,10 +42,15 @@ class Backend:
         return devices.has_streams(self.device)
 
     @property
+    def merges_for_decoding(self) -> bool:
+        """Whether sampling may merge the adapters into a copy of the weights. On a CPU, that takes too long."""
+        return devices.is_accelerator(self.device)
+
+    @property
     def key_multiple(self) -> int:
         """The multiple to which decoding pads the number of keys, or 1 if it pads nothing.
 
-        GPU kernels are planned per shape, and they copy masks of odd lengths. MPS keeps memory for every shape that it
-        has seen.
+        The number of rows is then padded too. GPU kernels are planned per shape, and they copy masks of odd lengths.
+        MPS keeps memory for every shape that it has seen.
         """
         return PADDED_KEY_MULTIPLE if devices.prefers_few_shapes(self.device) else 1

@@ -9,6 +9,9 @@ from torch import Tensor
 
 from fairlead.models.architecture import accepts_argument
 
+CACHE_NAMES = ("cache", "past_key_values", "cache_params", "state")
+"""The names under which models return their cache and accept it again."""
+
 
 def run_model(model: Any, *, last_logits_only: bool = False, **inputs: Any) -> Any:
     """Call a language model and return its output. The cache and the router loss are off unless requested."""

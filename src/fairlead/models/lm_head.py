@@ -6,7 +6,7 @@ other way computes them itself (see `checks`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -61,17 +61,17 @@ def last_logits(network: Network, hidden: Tensor, form: LogitTransform | None = 
 
 
 @contextmanager
-def use_sampling_head(network: Network, dtype: torch.dtype) -> Iterator[None]:
-    """Temporarily make the head compute in ``dtype`` and return fp32 logits, with the rounding of `head_logprobs`.
+def use_sampling_head(network: Network, cast: Callable[[Tensor], Tensor]) -> Iterator[None]:
+    """Temporarily make the head compute in 16 bits and return fp32 logits, with the rounding of `head_logprobs`.
 
-    The weights are cast once instead of for every token.
+    ``cast`` returns its weight in that dtype, once instead of for every token.
     """
     head = get_lm_head(network)
     layer, adapted = _unwrap_head(head)
-    weight = layer.weight.detach().to(dtype)
+    weight = cast(layer.weight)
 
     def forward(states: Tensor) -> Tensor:
-        rows = states.flatten(0, -2).to(dtype)
+        rows = states.flatten(0, -2).to(weight.dtype)
         low_rank = None if adapted is None else _compute_lora_factors(adapted, rows)
         return raw_logits(rows, weight, bias=layer.bias, low_rank=low_rank).unflatten(0, states.shape[:-1])
 

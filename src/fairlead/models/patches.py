@@ -29,7 +29,8 @@ class Patch(IntEnum):
     LORA = 3
     EXPERTS = 4
     TILES = 5
-    TEMPORARY = 6
+    SEQUENCES = 6
+    TEMPORARY = 7
     """The first rank of `replace_forwards`. Nested blocks get the following ones."""
 
 

@@ -12,13 +12,19 @@ import hashlib
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from fairlead.ops.convert import to_list
 
 BLOCK_SIZE = 64
 """Tokens per block of the vocabulary."""
 TOP_P_CANDIDATES = 256
-"""On a CPU, top-p sorts this many of the most likely tokens, and the whole vocabulary only if they are too few."""
+"""On a CPU, top-p looks at this many of the most likely tokens, and at the others only if these are too few."""
+DIGIT_BASE = 1 << 12
+MAX_DISTANCE = 32.0
+"""Top-p tells logits apart up to this far below the highest, in steps of 2e-6. That is about their rounding error."""
+MASS_UNIT = 1 << 30
+"""Top-p adds probabilities as multiples of the inverse of this number."""
 
 
 def stream_key(*parts: int | str) -> int:
@@ -60,7 +66,7 @@ def sample_tokens(logits: Tensor, uniforms: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def kept_tokens(logits: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the concatenated IDs of the tokens that `keep_top` kept [M], and their number per row [R]."""
+    """Return the concatenated IDs of the tokens whose logits are finite [M], and their number per row [R]."""
     if not logits.is_cpu:  # Every `nonzero` and `bincount` would make the host wait for the device.
         is_kept = logits > -torch.inf
         return is_kept.nonzero()[:, 1], is_kept.sum(1)
@@ -75,61 +81,73 @@ def unpack_masks(packed: Tensor, size: int) -> Tensor:
     """Turn the bytes [..., B] of bit masks, lowest bit first, into booleans [..., size]. Missing bits are False."""
     bits = 1 << torch.arange(8, dtype=torch.uint8, device=packed.device)
     flags = (packed[..., None] & bits).bool().flatten(-2)
-    return torch.nn.functional.pad(flags, (0, size - flags.shape[-1]))
+    return F.pad(flags, (0, size - flags.shape[-1]))
 
 
 def _split_into_blocks(values: Tensor, padding: float) -> Tensor:
     """Reshape ``values`` [R, V] to [R, blocks, `BLOCK_SIZE`], and fill up the last block with ``padding``."""
     if missing := -values.shape[1] % BLOCK_SIZE:
-        values = torch.nn.functional.pad(values, (0, missing), value=padding)
+        values = F.pad(values, (0, missing), value=padding)
     return values.view(len(values), values.shape[1] // BLOCK_SIZE, BLOCK_SIZE)
 
 
-def keep_top(logits: Tensor, *, top_k: int, top_p: float) -> Tensor:
-    """Apply top-k and then top-p filtering to ``logits`` [R, V], by setting the other logits to -inf.
+def keep_top_k(logits: Tensor, counts: Tensor, largest: int) -> Tensor:
+    """Set all but the highest ``counts`` [R] of ``logits`` [R, V] to -inf. Logits that tie with the last one stay.
 
-    ``top_k=0`` disables top-k. Top-p keeps the fewest tokens whose probabilities sum to at least ``top_p``.
+    A count of 0 keeps the whole row. ``largest`` is a bound on the counts.
     """
-    if top_k and top_k < logits.shape[1]:
-        floor = logits.amax(1, keepdim=True) if top_k == 1 else logits.topk(top_k, dim=1).values[:, -1:]
-        logits = logits.masked_fill(logits < floor, -torch.inf)
-    return _keep_nucleus(logits, top_p) if top_p < 1.0 else logits
+    highest = logits.amax(1, keepdim=True) if largest == 1 else logits.topk(largest, dim=1).values
+    floors = F.pad(highest, (1, 0), value=-torch.inf).gather(1, counts[:, None])
+    return logits.masked_fill(logits < floors, -torch.inf)
 
 
-def _keep_nucleus(logits: Tensor, top_p: float) -> Tensor:
-    """Apply top-p filtering. Ties go to the lower token ID.
+def keep_top_p(logits: Tensor, top_p: Tensor) -> Tensor:
+    """Keep the fewest ``logits`` [R, V] whose probabilities sum to at least ``top_p`` [R]. Ties go to the lower ID.
 
     A CPU skips the work that turns out to be unnecessary. On an accelerator, finding that out would make the host wait.
     """
-    is_on_host = logits.is_cpu
-    total = logits.logsumexp(1, keepdim=True)
-    if is_on_host:
-        values = logits.topk(min(TOP_P_CANDIDATES, logits.shape[1]), dim=1).values
-        num_kept, floor, is_enough = _find_cutoff(values, total, top_p)
-        rest = (~is_enough).nonzero()[:, 0]
+    probs = logits.softmax(1)
+    keeps_all = top_p >= 1
+    if logits.is_cpu:
+        values, ids = logits.topk(min(TOP_P_CANDIDATES, logits.shape[1]), dim=1)
+        certain_mass = (probs.gather(1, ids) * (values > values[:, -1:])).sum(1)  # The last may tie with others.
+        ids = ids.sort(1).values
+        kept = torch.zeros_like(logits, dtype=torch.bool)
+        kept.scatter_(1, ids, _find_nucleus(logits.gather(1, ids), probs.gather(1, ids), top_p))
+
+        rest = ((certain_mass < top_p) & ~keeps_all).nonzero()[:, 0]
         if len(rest):
-            ordered = logits[rest].sort(dim=1, descending=True).values
-            num_kept[rest], floor[rest], _ = _find_cutoff(ordered, total[rest], top_p)
+            kept[rest] = _find_nucleus(logits[rest], probs[rest], top_p[rest])
     else:
-        num_kept, floor, _ = _find_cutoff(logits.sort(dim=1, descending=True).values, total, top_p)
-
-    kept = logits >= floor
-    surplus = kept.sum(1) - num_kept
-    if not is_on_host or bool(surplus.any()):
-        equal = logits == floor
-        kept &= ~equal | (equal.cumsum(1, dtype=torch.int32) <= (equal.sum(1) - surplus)[:, None])
-    return logits.masked_fill(~kept, -torch.inf)
+        kept = _find_nucleus(logits, probs, top_p)
+    return logits.where(kept | keeps_all[:, None], -torch.inf)
 
 
-def _find_cutoff(ordered: Tensor, total: Tensor, top_p: float) -> tuple[Tensor, Tensor, Tensor]:
-    """Find the top-p cutoff in descending logits [R, N], given the logsumexp ``total`` [R, 1] of the whole row.
+def _find_nucleus(logits: Tensor, probs: Tensor, top_p: Tensor) -> Tensor:
+    """Return whether top-p keeps each token [R, N], without sorting them.
 
-    Returns the number of tokens to keep [R], the smallest kept logit [R, 1], and whether N tokens were enough [R].
+    A token's level is its distance from the highest logit, as an integer of two digits. A histogram of the probability
+    by the first digit gives that digit of the last level that is kept, and a second histogram gives the other digit.
+    Probabilities are integers too, so that their sums do not depend on the order in which a GPU adds them.
     """
-    probs = (ordered - total).exp()
-    cumulative = probs.cumsum(1)
-    num_kept = (cumulative - probs < top_p).sum(1)
-    return num_kept, ordered.gather(1, num_kept[:, None] - 1), cumulative[:, -1] >= top_p
+    num_levels = DIGIT_BASE**2
+    distances = logits.amax(1, keepdim=True) - logits
+    levels = (distances * (num_levels / MAX_DISTANCE)).clamp_(max=num_levels - 1).nan_to_num_().long()
+    masses = (probs * MASS_UNIT).round_().int()
+    missing = torch.minimum((top_p[:, None] * MASS_UNIT).ceil().long(), masses.sum(1, keepdim=True))
+
+    last_level = torch.zeros_like(missing)
+    for digits in (levels // DIGIT_BASE, levels % DIGIT_BASE):
+        histogram = masses.new_zeros(len(masses), DIGIT_BASE).scatter_add_(1, digits, masses)
+        is_before = histogram.cumsum(1) < missing
+        last_digit = is_before.sum(1, keepdim=True)
+        last_level = last_level * DIGIT_BASE + last_digit
+        missing = missing - (histogram * is_before).sum(1, keepdim=True)
+        masses = masses * (digits == last_digit)
+
+    # Only the tokens of the last level still have their mass.
+    is_needed = masses.cumsum(1, dtype=torch.int32) - masses < missing
+    return (levels < last_level) | ((levels == last_level) & is_needed)
 
 
 def _inverse_cdf(weights: Tensor, uniforms: Tensor) -> Tensor:

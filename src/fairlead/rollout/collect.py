@@ -22,7 +22,6 @@ from fairlead.models.roles import Models
 from fairlead.results.diagnostics.diversity import measure_diversity
 from fairlead.rollout.agents.agent import build_failure_error
 from fairlead.rollout.buffer import Experience, concatenate, group_by_prompt, support_of
-from fairlead.rollout.engines.remote import ServerSampler
 from fairlead.rollout.episodes.metrics import has_failed, measure_episodes
 from fairlead.rollout.episodes.sampler import EpisodeSampler, find_servers
 from fairlead.rollout.filters import ResponseFilter
@@ -41,6 +40,7 @@ from fairlead.rollout.rows import (
 )
 from fairlead.rollout.store import RolloutStore, get_round_key
 from fairlead.rollout.token_data import PerToken, TokenData
+from fairlead.rollout.vllm.servers import ServerSampler
 from fairlead.types import (
     Prompt,
     Ranks,

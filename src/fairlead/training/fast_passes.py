@@ -11,7 +11,7 @@ from torch import Tensor
 from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.architecture import get_max_positions
-from fairlead.models.fast import pass_graphs
+from fairlead.models.fast import pass_graphs, recurrent
 from fairlead.models.fast.accuracy import ERROR_MULTIPLE, MIN_HALF_ERROR, Expected, require_close
 from fairlead.models.fast.fast_paths import COMPILED_LAYERS, JOINED_PROJECTIONS, make_probe_ids, probe_mode
 from fairlead.models.fast.layer_check import build_stack
@@ -60,7 +60,8 @@ def install_pass_paths(models: Models, *, owns_weights: bool = True) -> None:
             stack.make_weights_adjacent()
 
     # Only this kernel of attention takes the layout of a batch as tensors, and a replay would skip FSDP's hooks.
-    if backend.captures_graphs and attention_backends == {"flash"} and not models.shards.is_sharded:
+    has_tensor_layout = attention_backends == {"flash"} and not recurrent.is_hybrid(models.causal)
+    if backend.captures_graphs and has_tensor_layout and not models.shards.is_sharded:
         models.graphs = {network: _open_graphs(models, network) for network in roles}
         if not paths.check(pass_graphs.PATH, partial(_check_graphs, models), is_repeated=True):
             models.graphs = {}

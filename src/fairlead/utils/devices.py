@@ -200,11 +200,6 @@ def prefers_few_shapes(device: torch.device) -> bool:
     return device.type in ("cuda", "mps")
 
 
-def has_slow_index_copy(device: torch.device) -> bool:
-    """Return whether `index_copy_` scans its whole target, as it does on Apple's GPU in older versions of torch."""
-    return device.type == "mps"
-
-
 def estimate_matmul_rate(device: torch.device) -> float:
     """Return about how many operations per second a CUDA device does in 16 bits. No timing affects the result."""
     gpu = torch.cuda.get_device_properties(device)

@@ -12,9 +12,9 @@ from tests.census.models import build_tokenizer
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import read_rows
-from fairlead.rollout.engines.logits import SampledTokens, build_rollout
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import build_sample_rows, rows_to_rollouts
+from fairlead.rollout.sampling.responses import SampledTokens, build_rollout
 from fairlead.types import Demonstration, Prompt, Sampling
 
 

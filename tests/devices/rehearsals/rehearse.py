@@ -28,7 +28,7 @@ from tests.devices.rehearsals import models
 from tests.devices.rehearsals.machine import imitate
 from tests.devices.rehearsals.rows import write_rows
 from tests.ranks import launch_ranks
-from tests.rollout.engines.fake_vllm import FakeVllm
+from tests.rollout.vllm.fake_vllm import FakeVllm
 
 NUM_STEPS = 2
 PLANNERS = deque(maxlen=1)

@@ -6,7 +6,8 @@ import torch
 from tests.tiny import build_tiny_models, build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer
-from fairlead.rollout.engines.native import NativeSampler, decoding
+from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.sampling.decoding import decoding
 from fairlead.types import Prompt, Sampling
 
 
@@ -15,12 +16,12 @@ def test_a_stream_yields_the_tokens_of_generate_and_leaves_gradients_enabled() -
     sampler = NativeSampler(policy, Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200))
     sampling, prompt = Sampling(20, temperature=0.8, top_k=30), Prompt("Why?")
     expected = sampler.generate([prompt], sampling=sampling, key=(3, "x"))[0].response_ids
-    with decoding(policy, "policy") as network:
-        stream = sampler.stream(network, prompt, sampling=sampling, key=(3, "x"))
+    with decoding(policy, "policy") as prepared:
+        stream = sampler.stream(prepared, prompt, sampling=sampling, key=(3, "x"))
         first = next(stream)
         assert torch.is_grad_enabled()
         assert (first, *stream) == expected
-        abandoned = sampler.stream(network, prompt, sampling=sampling, key=(3, "x"))
+        abandoned = sampler.stream(prepared, prompt, sampling=sampling, key=(3, "x"))
         next(abandoned)
         abandoned.close()
     assert torch.is_grad_enabled()

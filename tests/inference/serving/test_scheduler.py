@@ -13,7 +13,7 @@ from tests.tiny import build_tiny_base, build_tiny_tokenizer
 from fairlead.data.rendering.render import Renderer
 from fairlead.inference.serving import scheduler
 from fairlead.inference.serving.served import ServedModel
-from fairlead.rollout.engines.slot_decoder import SlotDecoder
+from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.utils import devices
 
 NEVER_END = {str(build_tiny_tokenizer().eos_token_id): -100}
@@ -66,7 +66,7 @@ def test_many_clients_get_the_replies_that_they_would_get_alone(alone, monkeypat
     monkeypatch.setattr(scheduler, "MAX_SLOTS", 8)
     monkeypatch.setattr(scheduler, "FIXED_STEPS", 16)
     if is_accelerator:  # The host then reads the tokens of several steps at once.
-        monkeypatch.setattr("fairlead.rollout.engines.continuous.devices", _Accelerator())
+        monkeypatch.setattr("fairlead.rollout.sampling.loop.devices", _Accelerator())
     with open_server(build_model(can_join=can_join)) as client:
         assert ask_together(client) == alone
     assert not can_join or 2 < max(sizes) <= 8

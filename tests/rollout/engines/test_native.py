@@ -78,7 +78,7 @@ def _compute_next_logits(policy: Models, ids: Sequence[int]) -> Tensor:
 def test_sampler_logprobs_match_the_trainer(family: str, sampling: Sampling) -> None:
     policy = Models(build_prepared_base(family), ("policy",))
     rollouts = NativeSampler(policy, _make_renderer()).generate(PROMPTS, sampling=sampling, key=(0, "t"), num_samples=2)
-    assert len(rollouts) == 10 and policy.fast_paths.allows("native_sampler")
+    assert len(rollouts) == 10 and policy.fast_paths.allows("joined_decoding")
     _assert_logprobs_match_trainer(policy, rollouts, sampling.temperature)
 
 

@@ -12,7 +12,7 @@ from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, measure_noise, sum_kl
 from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
 from fairlead.data.rendering.render import Tree
-from fairlead.rollout.engines.native import Job
+from fairlead.rollout.sampling.requests import Job
 from fairlead.run.interventions.applied import Interventions
 from fairlead.run.loading.build import PythonInputs, assemble
 from fairlead.run.settings.defaults import scale_for_length

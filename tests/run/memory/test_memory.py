@@ -5,6 +5,7 @@ The plan sees only the configuration. The actual sizes come from running the loo
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,11 +17,11 @@ from tests.tiny import CPU, TREES, build_tiny_base, build_tiny_tokenizer
 from fairlead.algorithms import find
 from fairlead.config import OptimSection, QuantizeSection
 from fairlead.data.pack import token_batch
-from fairlead.models.fast.attention import get_cache_argument
 from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
-from fairlead.rollout.engines.kv_cache import PreallocatedLayer, create_decoding_cache
+from fairlead.rollout.sampling.requests import Request
+from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import Plan, plan_run
 from fairlead.run.memory.show import summary
@@ -132,20 +133,11 @@ def test_planned_sizes_of_quantised_weights_match_bitsandbytes(shape: tuple[int,
 
 @pytest.mark.parametrize("architecture", ["llama", "opt", "gpt2", "gpt_neox"])
 def test_the_decoding_cache_has_the_planned_size(architecture: str) -> None:
-    network = build_tiny_base(architecture).model
-    cache = create_decoding_cache(network, 24, lambda states: states)
-    ids = torch.zeros(3, 16, dtype=torch.long)
+    models = Models(build_tiny_base(architecture), ("policy",))
+    decoder = SlotDecoder(models, models.causal, 3, 24)
     with torch.no_grad():
-        kwargs = {
-            get_cache_argument(type(network)): cache,
-            "attention_mask": torch.ones(3, 1, 16, 16, dtype=torch.bool),
-        }
-        network(input_ids=ids, position_ids=torch.zeros_like(ids), **kwargs)
-    allocated = 0
-    for layer in cache.layers:
-        assert isinstance(layer, PreallocatedLayer) and layer._store
-        allocated += sum(store.nbytes for store in layer._store)
-    assert cache_bytes(network.config, rows=3, length=24, dtype=torch.float32) == allocated
+        decoder.start(deque([Request(0, (5, 6))]))
+    assert cache_bytes(models.causal.config, rows=3, length=24, dtype=torch.float32) == decoder.cache.key_bytes
 
 
 def test_fewer_key_value_heads_give_a_smaller_cache() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.results.tracking import RunDirectory
-from fairlead.rollout.engines.remote import ServerSampler
-from fairlead.rollout.engines.vllm_server import CONCURRENCY
+from fairlead.rollout.vllm.client import CONCURRENCY
+from fairlead.rollout.vllm.servers import ServerSampler
 
 
 def open_servers(stage: RunContext) -> ServerSampler | None:

@@ -19,8 +19,8 @@ from fairlead.models.architecture import count_embeddings, get_max_positions
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.roles import Models
 from fairlead.ops.divergence import compute_divergence, read_logits
-from fairlead.rollout.engines.logits import add_model_end_tokens
 from fairlead.rollout.policy import Policy, load_policy, require_policy
+from fairlead.rollout.sampling.responses import add_model_end_tokens
 from fairlead.types import TokenBatch
 from fairlead.utils.extras import require_extra
 

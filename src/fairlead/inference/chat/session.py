@@ -15,11 +15,12 @@ from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.images.markers import has_image_ids
 from fairlead.models.architecture import get_max_positions
 from fairlead.results.diagnostics.responses import format_episode
-from fairlead.rollout.engines.logits import add_model_end_tokens
-from fairlead.rollout.engines.native import NativeSampler, decoding
+from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
 from fairlead.rollout.policy import choose_sampling
+from fairlead.rollout.sampling.decoding import decoding
+from fairlead.rollout.sampling.responses import add_model_end_tokens
 from fairlead.types import Message, Prompt, Rollout
 
 MAX_TURNS = 10
@@ -70,7 +71,7 @@ class ChatSession:
         self._context_length = positions or run.recipe.data.max_length
         self.renderer = add_model_end_tokens(self._models, run.renderer())
         self._sampler = NativeSampler(self._models, self.renderer, rows=1)
-        self._network: Any = None
+        self._prepared: Any = None
         self._decoding = ExitStack()
         self._toolbox = toolbox
         self.tools = toolbox.schemas[None] if toolbox else ()
@@ -80,7 +81,7 @@ class ChatSession:
     def ready(self) -> Iterator[Self]:
         """Keep the weights in the layout for fast decoding while the context is active."""
         with self._decoding:
-            self._network = self._decoding.enter_context(decoding(self._models, "policy"))
+            self._prepared = self._decoding.enter_context(decoding(self._models, "policy"))
             yield self
 
     def answer(self, given: Mapping[str, Any], longest: int, seed: int) -> Generator[ChatResponse]:
@@ -114,11 +115,11 @@ class ChatSession:
         if has_image_ids(ids) and self._models.images is None:  # The model may need another layout for images.
             self._decoding.close()
             self._models.prepare_images([ids])
-            self._network = self._decoding.enter_context(decoding(self._models, "policy"))
+            self._prepared = self._decoding.enter_context(decoding(self._models, "policy"))
         longest = min(longest, self._context_length - len(ids))
         response = ChatResponse(prompt, ids)
         sampling = choose_sampling(self._models, given, longest)
-        stream = self._sampler.stream(self._network, prompt, sampling=sampling, key=(seed, "chat", len(self.turns)))
+        stream = self._sampler.stream(self._prepared, prompt, sampling=sampling, key=(seed, "chat", len(self.turns)))
         try:
             for token in stream:
                 response.ids.append(token)

@@ -13,7 +13,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -21,13 +21,13 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import describe_error
 from fairlead.images.markers import has_image_ids
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.continuous import READ_EVERY, ContinuousBatch
-from fairlead.rollout.engines.fixed_decoder import FixedDecoder
-from fairlead.rollout.engines.generic import allows_continuous_batching
-from fairlead.rollout.engines.logits import SampledTokens
-from fairlead.rollout.engines.native import decoding, open_slot_decoder
-from fairlead.rollout.engines.slot_decoder import Request, SlotDecoder
 from fairlead.rollout.protocol.fields import RequestError
+from fairlead.rollout.sampling.decoding import Decoding, decoding
+from fairlead.rollout.sampling.draws import round_to_power
+from fairlead.rollout.sampling.loop import READ_EVERY, ContinuousBatch
+from fairlead.rollout.sampling.requests import Request
+from fairlead.rollout.sampling.responses import SampledTokens
+from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.types import Sampling
 from fairlead.utils import devices, messages
 
@@ -39,7 +39,7 @@ HEADROOM = 2 * READ_EVERY
 CACHE_SHARE = 0.5
 """The share of the free memory that the cache may take. Reading the prompts needs the rest."""
 FIXED_STEPS = 1024
-"""A batch that rows cannot join has room for this many steps."""
+"""A batch that rows cannot join is planned again after this many steps."""
 JOIN_COST = 0.25
 """Such a batch is started again for new requests once its prompts have taken less than this share of its time."""
 POLL_SECONDS = 0.5
@@ -98,26 +98,27 @@ class Scheduler:
     def run(self, on_ready: Callable[[], None] | None = None) -> None:
         """Sample until `stop` is called."""
         while not self._is_stopped:
-            with decoding(self._models, "policy") as network:
-                self._measure_budget(network)
+            with decoding(self._models, "policy") as prepared:
+                self._measure_budget(prepared)
                 if on_ready is not None:
                     on_ready()
                     on_ready = None
 
                 while not self._is_stopped and not self._list_first_images():
                     if self._jobs:
-                        self._sample_or_recover(network)
+                        self._sample_or_recover(prepared)
                     else:
                         self._slot_limit = MAX_SLOTS
                         self._receive(POLL_SECONDS)
             self._prepare_images()
 
-    def _measure_budget(self, network: Any) -> None:
-        if allows_continuous_batching(self._models, network):
-            probe = SlotDecoder(self._models, network, 1, MIN_CAPACITY)
+    def _measure_budget(self, prepared: Decoding) -> None:
+        if prepared.is_continuous:
+            probe = SlotDecoder(self._models, prepared.network, 2, MIN_CAPACITY)
             probe.start(deque([Request(0, (self._renderer.eos,))]))
+            token_bytes = (probe.cache.key_bytes + probe.cache.state_bytes) / (probe.cache.num_slots * MIN_CAPACITY)
             free_bytes, _ = devices.read_memory(self._models.device)
-            self._token_budget = CACHE_SHARE * free_bytes / (probe.cache_bytes / MIN_CAPACITY)
+            self._token_budget = CACHE_SHARE * free_bytes / token_bytes
 
     # --- Jobs ---
 
@@ -159,7 +160,7 @@ class Scheduler:
 
     # --- Batches ---
 
-    def _sample_or_recover(self, network: Any) -> None:
+    def _sample_or_recover(self, prepared: Decoding) -> None:
         """After a failure, the batch is halved until it works, or until the job that causes it is alone."""
         self._receive()
         for item in [item for item, job in self._jobs.items() if job.is_cancelled]:
@@ -168,7 +169,7 @@ class Scheduler:
             return
 
         try:
-            self._sample(network)
+            self._sample(prepared)
         except Exception as error:
             is_out_of_memory = devices.is_out_of_memory(error)
             if (num_rows := min(self._slot_limit, len(self._jobs))) > 1:
@@ -196,14 +197,11 @@ class Scheduler:
         fitting = max(1, int(min(self._slot_limit, self._token_budget / capacity)))
         return _Size(min(fitting, max(MIN_SLOTS, round_to_power(num_jobs))), capacity)
 
-    def _sample(self, network: Any) -> None:
+    def _sample(self, prepared: Decoding) -> None:
         """Run one batch until it is empty, or until another one is needed."""
         size = self._plan()
-        can_join = allows_continuous_batching(self._models, network)
-        if can_join:
-            decoder = open_slot_decoder(self._models, network, *size)
-        else:
-            decoder = FixedDecoder(self._models, network, FIXED_STEPS + HEADROOM)
+        can_join = prepared.is_continuous
+        decoder = prepared.open_decoder(*size)
         batch = ContinuousBatch(decoder, self._renderer, Sampling(1), 0)  # Each request has its own settings.
         members = set(islice(self._jobs, size.num_slots))
 
@@ -245,8 +243,3 @@ class Scheduler:
                     job.notify()
             elif job.is_cancelled:
                 self._end(item)
-
-
-def round_to_power(number: int) -> int:
-    """Return the smallest power of two that is at least ``number``."""
-    return 1 << (number - 1).bit_length()

@@ -25,9 +25,6 @@ from fairlead.inference.serving.scheduler import Job, Scheduler, round_to_power
 from fairlead.models.architecture import get_max_positions, is_multimodal
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
-from fairlead.rollout.engines.controls import Controls
-from fairlead.rollout.engines.logits import SampledTokens, add_model_end_tokens, build_rollout
-from fairlead.rollout.engines.slot_decoder import Draws, Request
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.policy import NO_LIMIT, choose_sampling
 from fairlead.rollout.protocol.fields import RequestError
@@ -42,6 +39,9 @@ from fairlead.rollout.protocol.replies import (
 from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.protocol.server import Updates
 from fairlead.rollout.protocol.structure import build_grammar
+from fairlead.rollout.sampling.controls import Controls
+from fairlead.rollout.sampling.requests import Draws, Request
+from fairlead.rollout.sampling.responses import SampledTokens, add_model_end_tokens, build_rollout
 
 DEFAULT_NEW_TOKENS = 4096
 """The length limit of a request that sets none, unless the model's generation config has a higher one."""

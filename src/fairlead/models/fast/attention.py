@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -20,7 +19,7 @@ from torch.nn import functional as F
 
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import is_multimodal
-from fairlead.models.fast import gpu_attention, opaque_attention, varlen
+from fairlead.models.fast import gpu_attention, opaque_attention, recurrent, varlen
 from fairlead.models.fast.attention_check import PATH, Variant, try_compiled
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.fast.forest import Forest
@@ -40,7 +39,7 @@ NATIVE = {"sdpa": "sdpa", "eager": "eager", "flex": "flex_attention", "flash": "
 
 def can_pack(config: Any) -> bool:
     """Forecast from a configuration whether its model will be packed. For a loaded model, a check decides."""
-    return PACKABLE_LAYERS.issuperset(list_layer_types(config))
+    return (PACKABLE_LAYERS | recurrent.LAYER_TYPES).issuperset(list_layer_types(config))
 
 
 def list_layer_types(config: Any) -> list[str]:
@@ -313,15 +312,6 @@ def _join(pieces: dict[int, tuple[Tensor, int]], spans: tuple[Span, ...]) -> Ten
             piece, start = pieces[start]
             parts.append(piece)
     return torch.cat(parts, dim=2) if len(parts) > 1 else parts[0]
-
-
-@functools.cache
-def get_cache_argument(kind: type[torch.nn.Module]) -> str:
-    """Return the name of the KV cache argument of a decoder's or layer's forward method.
-
-    It is `past_key_values` up to transformers 5.23, and `cache` in later versions.
-    """
-    return "cache" if "cache" in inspect.signature(kind.forward).parameters else "past_key_values"
 
 
 def register() -> None:

@@ -12,7 +12,7 @@ from torch import Tensor
 from fairlead.errors import ModelError, describe_error
 from fairlead.models.architecture import get_router_loss_coef, is_encoder
 from fairlead.models.backend import Backend
-from fairlead.models.fast import attention, kernels
+from fairlead.models.fast import attention, kernels, recurrent
 from fairlead.models.fast.accuracy import Expected, computes_in_half, require_close
 from fairlead.models.fast.device_checks import check_kernels, check_linear_kernel
 from fairlead.models.fast.fast_paths import (
@@ -50,6 +50,8 @@ def install_fast_paths(model: Any, paths: FastPaths, backend: Backend, place: Sh
     kernels.require_available(kernel, device)
     route_by_device(model)
     _disable_unsupported(model, paths, kernel)
+    if paths.allows("packing"):
+        recurrent.install(model)
     if paths.allows("kernels") and (reason := find_failure(partial(_check_kernels, model, device))):
         paths.disable("kernels", reason)
     if not is_encoder(model.config) and not devices.is_meta(model.device):
@@ -79,7 +81,7 @@ def _disable_unsupported(model: Any, paths: FastPaths, kernel: str) -> None:
     if not attention.has_attention_interface(model):
         paths.disable("packing", "the model does not use transformers' attention interface")
     if devices.is_meta(model.device) and not attention.can_pack(model.config):  # A plan has no weights to check.
-        paths.disable("packing", "the model has layers other than ordinary attention")
+        paths.disable("packing", "the model has layers other than ordinary attention and recurrent ones")
     if get_router_loss_coef(model.config):
         paths.disable("packing", "the router loss needs a padding mask")
 
@@ -87,7 +89,7 @@ def _disable_unsupported(model: Any, paths: FastPaths, kernel: str) -> None:
 def _disable_failing(model: Any, paths: FastPaths, kernel: str) -> None:
     """Try all paths together, which costs three passes over a dozen tokens. If that fails, add them one at a time."""
     probe = _Probe(model, kernel)
-    if paths.allows("packing") and (reason := find_failure(partial(check_packing, model))):
+    if paths.allows("packing") and (reason := find_failure(partial(check_packing, model, paths))):
         paths.disable("packing", reason)
 
     candidates = [name for name in PATHS if paths.allows(name)]

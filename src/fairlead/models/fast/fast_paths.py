@@ -20,6 +20,7 @@ JOINED_PROJECTIONS = "joined_projections"
 FALLBACKS = {
     "chunked_head": "the model computes its own logits, which needs more memory",
     "packing": "rows are padded instead of packed",
+    "sequence_boundaries": "recurrent layers read padded rows",
     "kernels": "the model's own norms, MLPs and rotary embeddings are used",
     "routed_experts": "the experts use the code of transformers and peft, with which sampling is slow",
     "single_rounding": "LoRA uses peft's layers, which are slower, and in which 16 bits round away small updates",
@@ -30,7 +31,9 @@ FALLBACKS = {
     "pass_graphs": "training launches its kernels one by one",
     "float16": "the model runs in float32, which is slower and needs more memory",
     "frozen_layers": "the frozen layers are computed again in every pass",
-    "native_sampler": "sampling uses the model's own forward method",
+    "joined_decoding": "sampling uses the model's own linear layers, which is slower",
+    "compiled_decoding": "sampling does not compile the layers, which is slower",
+    "flash_decoding": "sampling reads the keys of each row as far as the longest one",
     "continuous_batching": "responses are sampled in fixed batches",
     "kept_cache": "each turn of an episode reads the earlier turns again",
     "gathered_sampling": "each token of a sharded model gathers every layer again, which is slow",
@@ -75,6 +78,10 @@ class FastPaths:
 
     def allows(self, name: str) -> bool:
         return self._reasons.get(name) is None
+
+    def uses(self, name: str) -> bool:
+        """Return whether a path has passed its check, and has not failed since."""
+        return name in self._reasons and self.allows(name)
 
     def enable(self, name: str) -> None:
         """Record that a path is used, unless it was disabled."""

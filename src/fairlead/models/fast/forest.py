@@ -12,11 +12,12 @@ from functools import cached_property
 from itertools import groupby, pairwise
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from fairlead.errors import ModelError
-from fairlead.models.fast import gpu_attention
+from fairlead.models.fast import gpu_attention, recurrent
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.fast.varlen import Span, Varlen
 from fairlead.types import TokenBatch
@@ -85,6 +86,16 @@ class Forest:
     @cached_property
     def varlen(self) -> Varlen:
         return Varlen.of(self.sequences).to(self.previous.device)
+
+    @cached_property
+    def _layout(self) -> recurrent.Layout:
+        sequences = [np.concatenate([np.arange(*span) for span in spans]) for spans in self.sequences]
+        build = recurrent.Layout.join if self.paths.uses(recurrent.BOUNDARIES) else recurrent.Layout.pad_right
+        return build(sequences, self.previous.numel(), self.position_ids.device)
+
+    def mix(self, mixer: recurrent.Mixer, hidden: Tensor) -> Tensor:
+        """Compute a recurrent layer for each of the `sequences` separately."""
+        return self._layout.mix(mixer, hidden)
 
     def mask(self, index: int, window: int | None) -> Tensor | None:
         """Return the boolean mask [queries, keys] of a segment, or None if it is a plain causal mask."""

@@ -24,6 +24,14 @@ class JoinedWeights:
         self._layers = layers
         self.shapes = [get_weight_shape(layer) for layer in layers]
 
+    @property
+    def is_one_matrix(self) -> bool:
+        """Whether `read` copies nothing, given the dtype of the weights."""
+        weights = [layer.weight for layer in self._layers]
+        if any(find_dequantiser(layer, torch.float32) for layer in self._layers):
+            return False
+        return len(weights) == 1 or (isinstance(self._layers[0], nn.Linear) and _are_adjacent(weights))
+
     @torch.no_grad()
     def make_adjacent(self) -> None:
         """Move plain weights next to each other in memory, so that reading them copies nothing."""

@@ -134,17 +134,9 @@ def _record_linear_inputs(layer: nn.Module) -> Iterator[list[tuple[nn.Module, Te
     """Yield a list that receives each call of a linear layer that can be joined."""
     calls: list[tuple[nn.Module, Tensor]] = []
     with ExitStack() as stack:
-        for module in _list_projections(layer):
+        for module in projections.list_projections(layer, projections.can_join):
             stack.enter_context(module.register_forward_pre_hook(lambda each, args: calls.append((each, args[0]))))
         yield calls
-
-
-def _list_projections(module: nn.Module) -> list[nn.Module]:
-    if projections.can_join(module):
-        return [module]
-    if hasattr(module, "base_layer"):  # Any other layer of peft keeps its own code.
-        return []
-    return [projection for child in module.children() for projection in _list_projections(child)]
 
 
 def _describe_layer(layer: nn.Module) -> Hashable:

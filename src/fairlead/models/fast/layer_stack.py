@@ -47,25 +47,11 @@ class LayerTwin:
         """Whether training mode changes the result. If not, switching it needs no second graph."""
         self._compiles = compiles
         self._trains_weights = trains_weights
-        self._copies: dict[nn.Module, nn.Module] = {}
-        self._twin = self._copy(layer)
-        vars(self._twin)["gradient_checkpointing"] = False
-
-    def _copy(self, module: nn.Module) -> nn.Module:
-        for group in self.groups:
-            if module in group.members:
-                return Projection(group, group.members.index(module))
-
-        twin = self._copies[module] = object.__new__(type(module))  # FSDP's classes cannot be copied with `copy`.
-        vars(twin).update(vars(module))
-        vars(twin)["_parameters"] = dict(module._parameters)
-        vars(twin)["_modules"] = {
-            name: None if child is None else self._copy(child) for name, child in module._modules.items()
+        projections = {
+            member: Projection(group, index) for group in groups for index, member in enumerate(group.members)
         }
-        patches.rebind(twin)
-        if self._compiles:
-            patches.discard(twin, Patch.KERNEL)
-        return twin
+        self._copies = copy_layer(layer, projections, keeps_kernels=not compiles)
+        self._twin = self._copies[layer]
 
     def run(self, factors: LayerFactors, checkpoint: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Compute the layer. ``checkpoint`` is the function that recomputes it in the backward pass, if any."""
@@ -111,6 +97,31 @@ class LayerTwin:
             for name, weight in twin._parameters.items():
                 if weight is not None and not weight.requires_grad:
                     twin._parameters[name] = nn.Parameter(weight.detach())
+
+
+def copy_layer(
+    layer: nn.Module, replacements: Mapping[Any, nn.Module], *, keeps_kernels: bool
+) -> dict[nn.Module, nn.Module]:
+    """Return a shallow copy of each module in a layer. The copies have the ``replacements`` among their children."""
+    copies: dict[nn.Module, nn.Module] = {}
+
+    def copy(module: nn.Module) -> nn.Module:
+        if module in replacements:
+            return replacements[module]
+
+        twin = copies[module] = object.__new__(type(module))  # FSDP's classes cannot be copied with `copy`.
+        vars(twin).update(vars(module))
+        vars(twin)["_parameters"] = dict(module._parameters)
+        vars(twin)["_modules"] = {
+            name: None if child is None else copy(child) for name, child in module._modules.items()
+        }
+        patches.rebind(twin)
+        if not keeps_kernels:
+            patches.discard(twin, Patch.KERNEL)
+        return twin
+
+    vars(copy(layer))["gradient_checkpointing"] = False
+    return copies
 
 
 def _call_layer(

@@ -81,11 +81,11 @@ def _forward(layer: Any, states: Tensor) -> Tensor:
 
     rows = rows.to(dtype)
     is_fused = is_4bit and dtype in DROPPED_BITS and len(rows) <= MAX_FUSED_ROWS and _is_decoding(states)
-    multiply = partial(_multiply, base, is_fused=is_fused)
+    multiply_base = partial(multiply, base, is_fused=is_fused)
     if has_dora:
-        output = _apply_dora(layer, names[0], rows, multiply)
+        output = _apply_dora(layer, names[0], rows, multiply_base)
     else:
-        output = multiply(_compute_update(layer, names, rows), rows)
+        output = multiply_base(_compute_update(layer, names, rows), rows)
 
     output = output.view(*states.shape[:-1], -1)
     return output.to(states.dtype) if is_4bit else output  # As in bitsandbytes.
@@ -104,7 +104,7 @@ def _add_in_place(layer: Any, names: list[str], states: Tensor) -> Tensor:
     return output.view(*states.shape[:-1], -1)
 
 
-def _multiply(base: Any, update: Tensor | None, rows: Tensor, *, is_fused: bool) -> Tensor:
+def multiply(base: Any, update: Tensor | None, rows: Tensor, *, is_fused: bool = False) -> Tensor:
     """Return the output of the base layer plus the update."""
     if is_fused:
         return base(rows) if update is None else add_small_update(base(rows), update)
@@ -115,17 +115,19 @@ def _multiply(base: Any, update: Tensor | None, rows: Tensor, *, is_fused: bool)
     return add_to_product(update, rows, weight, base.bias)
 
 
-def _apply_dora(layer: Any, name: str, rows: Tensor, multiply: Callable[[Tensor | None, Tensor], Tensor]) -> Tensor:
+def _apply_dora(
+    layer: Any, name: str, rows: Tensor, multiply_base: Callable[[Tensor | None, Tensor], Tensor]
+) -> Tensor:
     """DoRA's update is (scale - 1) W x + scale B A x. In 16 bits, a second base matmul accumulates onto it."""
     down = layer.lora_A[name]
     inputs = layer.lora_dropout[name](rows)
     low_rank = layer.lora_B[name](down(layer._cast_input_dtype(inputs, down.weight.dtype)) * layer.scaling[name])
 
-    output = multiply(None, inputs)
+    output = multiply_base(None, inputs)
     bias = layer.base_layer.bias
     scale = dora.get_scale(layer, name)
     update = ((scale - 1) * (output if bias is None else output - bias) + scale * low_rank).to(rows.dtype)
-    return output + update if inputs is rows and rows.dtype not in DROPPED_BITS else multiply(update, rows)
+    return output + update if inputs is rows and rows.dtype not in DROPPED_BITS else multiply_base(update, rows)
 
 
 def _is_decoding(states: Tensor) -> bool:

@@ -3,7 +3,7 @@
 Comparing logits is not enough. A short text never reaches a sliding window, and in 16 bits, rounding is larger than a
 small leak. So the claim is split into three parts, none of which needs a long text or a wide tolerance:
 
-1. Outside attention, the result for a token depends only on that token and its position.
+1. Outside attention and `recurrent` layers, the result for a token depends only on that token and its position.
 2. Each layer's mask is causal, with exactly the window that the layer passes to the attention function.
 3. Packed attention has the outputs and gradients of the model's own attention function, in float32.
 
@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -25,16 +26,18 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from fairlead.models.architecture import get_max_positions
-from fairlead.models.fast import attention
+from fairlead.models.fast import attention, recurrent
 from fairlead.models.fast.accuracy import require_close
 from fairlead.models.fast.fast_paths import (
     TOLERANCE,
+    FastPaths,
     MismatchError,
     make_probe_ids,
     probe_mode,
     require_same_gradients,
 )
 from fairlead.models.fast.forest import Forest
+from fairlead.utils import devices
 
 NAME = "fairlead_probe"
 POSITIONS = [0, 1, 2, 2, 3, 3, 4, 4, 5, 5, 6, 6, 7]
@@ -85,11 +88,11 @@ class _Call:
         return repr((type(self.module), self.shapes, id(self.mask), scalars, given_options))
 
 
-def check_packing(model: Any) -> None:
+def check_packing(model: Any, paths: FastPaths) -> None:
     """Raise MismatchError, with the reason, unless the model can read packed rows with shared prompts."""
     num_positions = min(get_max_positions(model.config) or MAX_POSITIONS, MAX_POSITIONS)
     with torch.inference_mode(False), probe_mode(model):
-        calls = _record_calls(model)
+        calls = _record_calls(model, paths)
         for call in {call.describe(): call for call in calls}.values():
             _check_mask(call, num_positions)
             _check_function(call, model.device)
@@ -123,10 +126,10 @@ def _replace_attention(model: Any, function: Callable[..., Any]) -> AbstractCont
 # --- 1. Tokens interact only in attention ---
 
 
-def _record_calls(model: Any) -> list[_Call]:
+def _record_calls(model: Any, paths: FastPaths) -> list[_Call]:
     positions = torch.tensor([POSITIONS], device=model.device)
     ids = make_probe_ids(model, len(POSITIONS))[positions]
-    recording = _Recording()
+    recording = _Recording(paths)
 
     with (
         _replace_attention(model, _record_call),
@@ -151,7 +154,15 @@ def _record_calls(model: Any) -> list[_Call]:
 class _Recording:
     """Travels through the model in place of the `Forest`."""
 
+    paths: FastPaths
     calls: list[_Call] = field(default_factory=list[_Call])
+
+    def mix(self, mixer: recurrent.Mixer, hidden: Tensor) -> Tensor:
+        """Give each token a row of its own. Only here does a streamed layer have its weights for a further check."""
+        if devices.has_cuda_kernels(hidden.device):
+            self.paths.check(recurrent.BOUNDARIES, partial(recurrent.check_boundaries, mixer, hidden))
+        _require_independent(hidden[0])
+        return mixer(hidden.transpose(0, 1)).transpose(0, 1)
 
 
 def _poison_neighbours(_module: nn.Module, _inputs: Any, embeddings: Tensor) -> Tensor:

@@ -8,7 +8,7 @@ with zeros where a role has no adapter, so that one compiled graph serves all ro
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -41,7 +41,7 @@ class ProjectionGroup:
 
     def __init__(self, members: Sequence[Any], dtype: torch.dtype) -> None:
         self.members = members
-        self.weights = JoinedWeights([_get_base(member) for member in members])
+        self.weights = JoinedWeights([get_base(member) for member in members])
         self.widths = [width for width, _ in self.weights.shapes]
         self.ranks = [_pad_rank(member) for member in members]
         self.dtype = dtype
@@ -87,8 +87,8 @@ class Projection(nn.Module):
         super().__init__()
         self.group = group
         self.index = index
-        self.base = _get_base(group.members[index])
-        self.keeps_dtype = _is_4bit(self.base)  # As in bitsandbytes.
+        self.base = get_base(group.members[index])
+        self.keeps_dtype = is_4bit(self.base)  # As in bitsandbytes.
 
     @property
     def weight(self) -> Tensor:
@@ -108,18 +108,26 @@ def can_join(module: Any) -> bool:
         is_plain = not (module.lora_variant or module.merged or any(module.lora_bias.values()))
         if not (is_plain and lora_layers.is_installed(module)):
             return False
-    base = _get_base(module)
-    is_known = type(base) is nn.Linear or type(base).__name__ == "Conv1D" or _is_quantised(base)
+    base = get_base(module)
+    is_known = type(base) is nn.Linear or type(base).__name__ == "Conv1D" or is_quantised(base)
     is_wrapped = patches.is_replaced(base, besides=(Patch.INT8, Patch.KERNEL))
     has_hooks = any(each._forward_hooks or each._forward_pre_hooks for each in (module, base))
     return is_known and not (is_wrapped or has_hooks or base.weight.requires_grad)
+
+
+def list_projections(module: nn.Module, is_wanted: Callable[[Any], bool]) -> list[nn.Module]:
+    """Return the wanted linear layers in a module. Any other layer of peft keeps its own code, and its parts."""
+    if is_wanted(module):
+        return [module]
+    children = () if hasattr(module, "base_layer") else module.children()
+    return [projection for child in children for projection in list_projections(child, is_wanted)]
 
 
 def build_groups(calls: Iterable[tuple[Any, Tensor]], autocast: torch.dtype | None) -> list[ProjectionGroup]:
     """Group the linear layers of one decoder layer, given each with the input that it got in a pass."""
     by_input: dict[Hashable, list[Any]] = defaultdict(list)
     for module, states in dict(calls).items():
-        base = _get_base(module)
+        base = get_base(module)
         # peft draws a separate dropout mask for each layer.
         owner = module if _has_dropout(module) else None
         by_input[id(states), owner, type(base), autocast or _get_dtype(base, states)].append(module)
@@ -127,7 +135,7 @@ def build_groups(calls: Iterable[tuple[Any, Tensor]], autocast: torch.dtype | No
     return [
         ProjectionGroup(members, key[-1])  # pyright: ignore[reportIndexIssue]
         for key, members in by_input.items()
-        if any(hasattr(member, "lora_A") or _is_quantised(member) for member in members)
+        if any(hasattr(member, "lora_A") or is_quantised(member) for member in members)
     ]
 
 
@@ -162,7 +170,7 @@ def join_factors(groups: Sequence[ProjectionGroup], adapter: str | None) -> list
     return [Factors(down, up, dropout) for down, up in zip(torch.cat(downs, 1), torch.cat(ups, 1), strict=True)]
 
 
-def _get_base(module: Any) -> Any:
+def get_base(module: Any) -> Any:
     return module.base_layer if hasattr(module, "lora_A") else module
 
 
@@ -176,13 +184,13 @@ def _has_dropout(module: Any) -> bool:
     return any(isinstance(each, nn.Dropout) and each.p > 0 for each in module.modules())
 
 
-def _is_quantised(base: Any) -> bool:
+def is_quantised(base: Any) -> bool:
     return find_dequantiser(base, torch.float32) is not None
 
 
-def _is_4bit(base: Any) -> bool:
+def is_4bit(base: Any) -> bool:
     return type(base).__name__ == "Linear4bit" or getattr(base, "bits", None) == 4
 
 
 def _get_dtype(base: Any, states: Tensor) -> torch.dtype:
-    return base.compute_dtype if _is_4bit(base) else states.dtype
+    return base.compute_dtype if is_4bit(base) else states.dtype

@@ -219,7 +219,7 @@ class Models(RoleNetworks):
         devices.release_optional_memory()
         self.stacks = {}
         self.graphs = {}
-        patches.remove(self.network, Patch.LORA, Patch.EXPERTS, Patch.TILES)
+        patches.remove(self.network, Patch.LORA, Patch.EXPERTS, Patch.TILES, Patch.SEQUENCES)
         if self.forest:
             attention.install(self.causal, "auto", self.device, packed=False)
             self.forest = False

@@ -16,9 +16,9 @@ from typing import Any
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import DataError
-from fairlead.rollout.engines.controls import Controls
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.protocol.requests import ChatRequest
+from fairlead.rollout.sampling.controls import Controls
 from fairlead.types import Insert, Message, Rollout
 
 

@@ -13,15 +13,15 @@ from fairlead.errors import DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.agents import conversations
 from fairlead.rollout.agents.conversations import Call
-from fairlead.rollout.engines.controls import Controls
-from fairlead.rollout.engines.logits import SampledTokens, build_rollout
-from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import Task, join_turns
 from fairlead.rollout.protocol.fields import RequestError
 from fairlead.rollout.protocol.replies import Choice, read_choice
 from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.protocol.structure import build_grammar
+from fairlead.rollout.sampling.controls import Controls
+from fairlead.rollout.sampling.requests import Request
+from fairlead.rollout.sampling.responses import SampledTokens, build_rollout
 from fairlead.types import Episode, Message, Rollout, Sampling, Tools
 
 RANDOM_ITEMS = 2**48

@@ -17,8 +17,6 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import TrainingError, describe_error
 from fairlead.rollout.agents.agent import Agent, build_failure_error
 from fairlead.rollout.agents.session import Session, SessionSettings
-from fairlead.rollout.engines.logits import SampledTokens
-from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.metrics import has_failed
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import Patience, Task
@@ -27,6 +25,8 @@ from fairlead.rollout.protocol.replies import Choice
 from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.rewards.validate import require_finite
 from fairlead.rollout.rows import build_episode_fields
+from fairlead.rollout.sampling.requests import Request
+from fairlead.rollout.sampling.responses import SampledTokens
 from fairlead.types import Rollout, Sampling, Tools
 from fairlead.utils.credentials import mask_urls
 

@@ -33,6 +33,6 @@ def open_sampler(
         from fairlead.rollout.engines.hf_generate import GenerateSampler
 
         return GenerateSampler(models, renderer, rows=rows)
-    from fairlead.rollout.engines.vllm import VllmSampler
+    from fairlead.rollout.vllm.local import VllmSampler
 
     return VllmSampler(models, renderer, rows=rows, memory_share=vllm_memory_share)

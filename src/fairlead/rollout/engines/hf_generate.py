@@ -17,17 +17,17 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.models.generic import compute_logits
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import kept_tokens, stream_key
-from fairlead.rollout.engines.logits import (
+from fairlead.rollout.sampling.decoding import decoding
+from fairlead.rollout.sampling.draws import Choice, restrict_logits
+from fairlead.rollout.sampling.responses import (
     SampledTokens,
     add_model_end_tokens,
     build_rollout,
     is_truncated,
-    process_logits,
     sample_length_limits,
     split_kept,
     truncate_at_stop,
 )
-from fairlead.rollout.engines.native import decoding
 from fairlead.types import Prompt, Rollout, Sampling
 from fairlead.utils import devices
 
@@ -115,7 +115,8 @@ class GenerateSampler:
         logits = logits[len(prompt) - 1 : -1].to(torch.promote_types(logits.dtype, torch.float32))
         tokens = ids[0, len(prompt) :, None]
         sampled_logits = logits.gather(1, tokens) / sampling.temperature
-        logits = process_logits(logits, sampling, self._renderer.ends, sampling.min_new_tokens)
+        choice = Choice.of([sampling] * len(logits), self._renderer.ends, logits.device)
+        logits = restrict_logits(logits, choice.at(torch.arange(len(logits), device=logits.device)))
         logits = logits.scatter(
             1, tokens, sampled_logits
         )  # A sampled token stays a candidate, even if rounding now differs.
@@ -127,7 +128,8 @@ class GenerateSampler:
 @contextmanager
 def _plain_model(models: Models, role: str) -> Iterator[Any]:
     """Yield the role's network with transformers' own attention, and restore its generation settings afterwards."""
-    with decoding(models, role) as network, models.plain_attention():
+    with decoding(models, role) as prepared, models.plain_attention():
+        network = prepared.network
         saved = network.generation_config
         try:
             yield network

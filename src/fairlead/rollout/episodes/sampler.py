@@ -13,15 +13,16 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.agents.turns import AgentTurns
-from fairlead.rollout.engines.ahead import Key, RoundsAhead
-from fairlead.rollout.engines.logits import sample_length_limits
-from fairlead.rollout.engines.native import Job, NativeSampler
-from fairlead.rollout.engines.remote import ServerSampler
-from fairlead.rollout.engines.vllm import VllmSampler
+from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.tool_turns import ToolTurns
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import EpisodeTurns, Task
+from fairlead.rollout.sampling.requests import Job
+from fairlead.rollout.sampling.responses import sample_length_limits
+from fairlead.rollout.vllm.ahead import Key, RoundsAhead
+from fairlead.rollout.vllm.local import VllmSampler
+from fairlead.rollout.vllm.servers import ServerSampler
 from fairlead.types import Prompt, Ranks, Rollout, Sampler, Sampling, Tools
 
 

@@ -13,11 +13,11 @@ from fairlead.data.rendering.drafts import to_turns
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import DataError
-from fairlead.rollout.engines.logits import SampledTokens, build_rollout
-from fairlead.rollout.engines.slot_decoder import Request
 from fairlead.rollout.episodes.toolbox import Result, Toolbox, Worker
 from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
 from fairlead.rollout.episodes.turns import Patience, Task, join_turns
+from fairlead.rollout.sampling.requests import Request
+from fairlead.rollout.sampling.responses import SampledTokens, build_rollout
 from fairlead.types import Episode, Message, Prompt, Rollout, Sampling
 
 MAX_CHARACTERS_PER_TOKEN = 64

@@ -10,8 +10,8 @@ from itertools import chain
 from typing import Any, Protocol
 
 from fairlead.data.rendering.render import Renderer
-from fairlead.rollout.engines.continuous import Turns
 from fairlead.rollout.rows import get_unstripped_text
+from fairlead.rollout.sampling.loop import Turns
 from fairlead.types import Episode, Inserts, Prompt, Rollout
 
 PATIENCE = 0.25

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from fairlead.data.rendering.reasoning import CLOSE, OPEN
 from fairlead.data.rendering.render import Renderer
-from fairlead.rollout.engines.logits import SampledTokens
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.protocol.requests import ChatRequest
+from fairlead.rollout.sampling.responses import SampledTokens
 from fairlead.types import Message, Prompt, Rollout
 
 

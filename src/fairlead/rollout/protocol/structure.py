@@ -15,10 +15,10 @@ from typing import Any
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import CallSyntax, ToolCall
 from fairlead.errors import DataError
-from fairlead.rollout.engines.grammars import Grammar, open_vocabulary
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.protocol.fields import RequestError
 from fairlead.rollout.protocol.requests import Structure
+from fairlead.rollout.sampling.grammars import Grammar, open_vocabulary
 from fairlead.types import Message, Prompt, Tools
 from fairlead.utils import messages
 

@@ -13,8 +13,8 @@ from fairlead.config import Recipe
 from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import describe_error
-from fairlead.rollout.engines.native import release_sampling_memory
 from fairlead.rollout.rewards.settings import has_learned_reward
+from fairlead.rollout.sampling.decoding import release_sampling_memory
 from fairlead.run.cost import speed as probes
 from fairlead.run.cost.work import DataSize, Duration, Machine, estimate_duration
 from fairlead.run.inputs.automatic import count_rows

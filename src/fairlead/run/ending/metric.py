@@ -19,10 +19,10 @@ from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
 from fairlead.results.diagnostics.selection import START, Candidate
 from fairlead.results.diagnostics.user_metric import MetricRecord, ScoredPair
-from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rewards import open_reward, sources
 from fairlead.rollout.rewards.load import check_prompts
 from fairlead.rollout.rewards.settings import FunctionSource
+from fairlead.rollout.sampling.requests import Job
 from fairlead.run.inputs.data import PythonInputs, load_splits
 from fairlead.run.monitoring.content_judge import refuse_trained_reward
 from fairlead.run.monitoring.other_prompts import add_answer

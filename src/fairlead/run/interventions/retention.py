@@ -20,8 +20,8 @@ from fairlead.data.pack import micro_batches, token_batch, token_fields
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.convert import to_list
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence, map_logits
-from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
+from fairlead.rollout.sampling.requests import Job
 from fairlead.run.interventions.base import Intervention, Setup
 from fairlead.run.interventions.retention_prompts import load_retention_prompts
 from fairlead.training.gradient import AddedPass

@@ -33,7 +33,7 @@ from fairlead.models.roles.role_layout import stop_recomputing, unwrap_peft
 from fairlead.models.saving.reward_tokenizer import configure_for_classifier
 from fairlead.models.saving.save import build_classifier, list_end_tokens, replace_template
 from fairlead.models.twin import make_twin
-from fairlead.rollout.engines.vllm import close_engine
+from fairlead.rollout.vllm.local import close_engine
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.loading.own_base import is_only_resized
 from fairlead.types import Text

@@ -13,8 +13,7 @@ from fairlead.data.rendering.render import Tree
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
-from fairlead.rollout.engines import frozen_weights
-from fairlead.rollout.engines.packed_linear import MAX_BYTES, can_copy_int8
+from fairlead.rollout.sampling import cpu
 from fairlead.run.memory import sizes as memory
 from fairlead.run.memory import trace
 from fairlead.run.memory.estimate import estimate_layer_bytes
@@ -47,7 +46,7 @@ class Decoding:
     kept_copies: int = 0
     """The float16 copies of frozen weights, if they are used. They stay in memory during training."""
     casts: int = 0
-    """The 16-bit copies of float32 weights that autocast keeps while it samples."""
+    """The copies of the weights that are cast to 16 bits, or merged with their adapters."""
 
     @property
     def bytes(self) -> int:
@@ -55,7 +54,7 @@ class Decoding:
 
     def count_fitting_rows(self, room: float) -> int:
         """Return how many rows fit in ``room`` bytes, but at least one."""
-        # The autocast copies have the same size for any number of rows.
+        # The casts have the same size for any number of rows.
         room_for_rows = room - self.casts
         batch_bytes = max(1, self.bytes - self.casts)
         return max(1, int(self.rows * room_for_rows / batch_bytes))
@@ -112,6 +111,9 @@ def plan_decoding(
         dtype=models.multiplies_in or models.causal.dtype,
     )
 
+    if rows and is_traced:
+        cache += rows * trace.count_state_bytes(models)
+
     prefill = 0
     if rows:
         measure_prefill = trace.decoding_peak if is_traced else estimate_layer_bytes
@@ -124,7 +126,7 @@ def plan_decoding(
     if rows and devices.is_cpu(device):
         float32_bytes = _count_prepacked_bytes(models)
         float16_bytes = float32_bytes // 2 + _count_int8_copy_bytes(models)
-    keeps_copies = models.is_peft and float16_bytes >= frozen_weights.MIN_ELEMENTS * 4 and frozen_weights.is_available()
+    keeps_copies = models.is_peft and float16_bytes >= cpu.MIN_HALF_ELEMENTS * 4 and cpu.has_half_kernel()
     kept_copies = float16_bytes if keeps_copies else 0
 
     return Decoding(
@@ -149,10 +151,9 @@ def _count_batch_rows(sizes: RoundSizes, texts: Sequence[Tree]) -> int:
 
 
 def _count_prepacked_bytes(models: Models) -> int:
-    """Return the bytes that weight prepacking copies: the linear layers of an fp32 model of at most MAX_BYTES."""
-    weights = {id(parameter): parameter.nbytes for parameter in models.causal.parameters()}
+    """Return the bytes that weight prepacking copies: the linear layers of a small fp32 model."""
     is_float32 = models.causal.dtype == torch.float32 and models.full_precision and models.quantize is None
-    if not is_float32 or sum(weights.values()) > MAX_BYTES:
+    if not is_float32 or not cpu.can_copy(models.causal):
         return 0
     return sum(module.get_parameter("weight").nbytes for module in models.causal.modules() if is_linear(module))
 
@@ -160,7 +161,7 @@ def _count_prepacked_bytes(models: Models) -> int:
 def _count_int8_copy_bytes(models: Models) -> int:
     """Return the bytes of the float16 copies from which a small 8-bit model decodes."""
     is_int8 = models.quantize is not None and models.quantize.bits == 8
-    if not (is_int8 and models.causal.dtype == torch.float32 and can_copy_int8(models.causal)):
+    if not (is_int8 and models.causal.dtype == torch.float32 and cpu.can_copy(models.causal)):
         return 0
     weights = (module.get_parameter("weight") for module in models.causal.modules() if is_linear(module))
     return sum(torch.float16.itemsize * weight.numel() for weight in weights if not weight.requires_grad)

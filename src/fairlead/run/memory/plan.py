@@ -22,6 +22,7 @@ from fairlead.data.rendering.render import Tree
 from fairlead.errors import describe_error
 from fairlead.models.loading.load import Base
 from fairlead.models.roles import Models
+from fairlead.rollout.sampling.products import count_merged_bytes
 from fairlead.run.memory import sizes as memory
 from fairlead.run.memory.decoding import MAX_GPU_ROWS, Decoding, choose_rows, plan_decoding
 from fairlead.run.memory.gathering import GatheredBytes, count_gathered_bytes
@@ -307,7 +308,8 @@ def _add_decoding(
         decoding = plan_decoding(recipe, sampling, models, texts, device, is_traced=False)
 
     if decoding.rows and not plan.gathered:
-        decoding = replace(decoding, casts=count_autocast_bytes(models))
+        merged = count_merged_bytes(models.causal, replace(models.backend, device=device), plan.size)
+        decoding = replace(decoding, casts=max(merged, count_autocast_bytes(models)))
     if plan.gathered:  # Gathered weights are not kept, and single layers are not prepacked.
         decoding = replace(decoding, copies=decoding.copies if plan.gathers_layers else 0, kept_copies=0)
     plan = replace(plan, decoding=decoding)

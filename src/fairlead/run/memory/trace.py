@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import weakref
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import astuple, dataclass, replace
@@ -24,12 +25,15 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.models.architecture import get_lm_head
+from fairlead.models.fast.recurrent import is_hybrid
 from fairlead.models.lm_head import head_logprobs, last_logits
 from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.patches import replace_forwards
 from fairlead.models.roles import Models
 from fairlead.ops.attention import build_prompt_mask
 from fairlead.ops.logprobs import rows_per_chunk
+from fairlead.rollout.sampling.requests import Request
+from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.run.memory.meta_cache import call_operator
 from fairlead.types import Pass, TokenBatch
 from fairlead.utils.devices import CPU
@@ -210,6 +214,17 @@ def decoding_peak(models: Models, rows: int, length: int) -> int:
             ).last_hidden_state
         last_logits(network, hidden[:, -1]).softmax(-1)
     return tracker.peak
+
+
+def count_state_bytes(models: Models) -> int:
+    """Return the size of one row's states in the recurrent layers of a hybrid model."""
+    with torch.no_grad(), models.use("policy"), _use_meta_device(), _FusedAttentionMode():
+        network = models.active_network()
+        if not (models.forest and is_hybrid(network)):
+            return 0
+        decoder = SlotDecoder(models, network, 2, 2)
+        decoder.start(deque([Request(0, (0, 0))]))
+        return decoder.cache.state_bytes // decoder.cache.num_slots
 
 
 def _compute_dummy_loss(models: Models, network: Any, hidden: Tensor, forward_pass: Pass, batch: TokenBatch) -> Tensor:

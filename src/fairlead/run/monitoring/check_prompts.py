@@ -20,7 +20,7 @@ from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, FIRST_LOOK, G
 from fairlead.results.diagnostics.repetition import ends_in_cycle
 from fairlead.results.diagnostics.selection import Purpose
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
-from fairlead.rollout.engines.native import Job
+from fairlead.rollout.sampling.requests import Job
 from fairlead.run.monitoring.other_prompts import add_answer, add_system_prompts, read_earlier_task, read_everyday
 from fairlead.types import Prompt, Sampling
 

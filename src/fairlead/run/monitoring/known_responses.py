@@ -14,7 +14,7 @@ from fairlead.results.diagnostics.damage import FILE_NAME
 from fairlead.results.diagnostics.defects import ParsedResponse
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_run_folder
-from fairlead.rollout.engines.native import Job
+from fairlead.rollout.sampling.requests import Job
 
 
 @dataclass(frozen=True, slots=True)

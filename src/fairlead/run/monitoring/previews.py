@@ -13,7 +13,7 @@ from fairlead.errors import RanksError, describe_error
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.console import print_samples
-from fairlead.rollout.engines.native import Job
+from fairlead.rollout.sampling.requests import Job
 from fairlead.run.memory.decoding import SAMPLE_TOKENS
 from fairlead.types import Conversation, Progress, Prompt, Sampling, Text
 from fairlead.utils import messages

@@ -20,8 +20,8 @@ from fairlead.algorithms.shared.measurement.logprobs import compute_logprobs, me
 from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key, has_exact_sampler
 from fairlead.algorithms.shared.preferred import has_reasoning
 from fairlead.data.rendering.render import Tree
-from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
+from fairlead.rollout.sampling.requests import Job
 from fairlead.training.kl_controller import Movement
 from fairlead.types import Rollout, Sampling
 

@@ -26,7 +26,7 @@ from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUEST
 from fairlead.results.diagnostics.defects import Measurement, Norms, ParsedResponse, build_measurement, fit_norms
 from fairlead.results.diagnostics.sameness import resembles
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
-from fairlead.rollout.engines.native import Job
+from fairlead.rollout.sampling.requests import Job
 from fairlead.run.monitoring.check_prompts import BUILTIN_LIMITS, OTHER_SETS, Batch, CheckPrompts
 from fairlead.run.monitoring.content_judge import ContentJudge
 from fairlead.run.monitoring.known_responses import KnownBatch, read_known, store_known

@@ -23,8 +23,8 @@ from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_SCORED, render
 from fairlead.errors import DataError
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, fit_norms
 from fairlead.results.diagnostics.repetition import NORMAL_QUANTILE
-from fairlead.rollout.engines.native import Job
 from fairlead.rollout.rows import select_round_prompts
+from fairlead.rollout.sampling.requests import Job
 from fairlead.rollout.settings import GenerationSettings
 from fairlead.types import Labelled, Preference, Prompt, Rollout, Sampling
 

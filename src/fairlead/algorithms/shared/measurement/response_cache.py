@@ -26,9 +26,10 @@ from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
 from fairlead.ops.convert import to_list
-from fairlead.rollout.engines.logits import SampledTokens, build_rollout
-from fairlead.rollout.engines.native import Job, NativeSampler
+from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
+from fairlead.rollout.sampling.requests import Job
+from fairlead.rollout.sampling.responses import SampledTokens, build_rollout
 from fairlead.types import Rollout
 from fairlead.utils import devices
 

@@ -10,9 +10,10 @@ from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.measurement.response_cache import sample_with_cache
 from fairlead.algorithms.shared.servers import open_servers
 from fairlead.models.roles import Models
-from fairlead.rollout.engines.native import Job, NativeSampler
+from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.sampler import find_servers
+from fairlead.rollout.sampling.requests import Job
 from fairlead.types import Reward, Rollout, Sampler, Scores
 from fairlead.utils import devices
 

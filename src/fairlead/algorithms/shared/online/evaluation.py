@@ -28,13 +28,13 @@ from fairlead.results.diagnostics.heldout import PART_PREFIX
 from fairlead.results.diagnostics.plateau import mean_with_margin
 from fairlead.results.tracking.run_directory import RunDirectory
 from fairlead.rollout.buffer import group_by_prompt, select_support, support_of
-from fairlead.rollout.engines.native import Job
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards.rules import RULES, get_rule_columns
 from fairlead.rollout.rewards.settings import RuleSource, has_learned_reward, sources
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, compute_discard_rates
+from fairlead.rollout.sampling.requests import Job
 from fairlead.types import Demonstration, Prompt, Ranks, Rollout
 
 MAX_LOSS = 80.0

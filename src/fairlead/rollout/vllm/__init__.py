@@ -1,0 +1,1 @@
+"""Samples with vLLM, in this process or on servers."""
