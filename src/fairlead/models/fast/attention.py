@@ -176,7 +176,8 @@ def forest_attention(
     With ``softcap``, the scores become softcap * tanh(score / softcap). ``s_aux`` [heads] is transformers' name for
     sinks, which are scores that take part in the softmax but have no value.
     """
-    query = query.to(value.dtype)  # Under autocast, RoPE may have upcast the queries and keys.
+    if query.dtype != value.dtype:  # Under autocast, RoPE may have upcast the queries and keys.
+        query = query.to(value.dtype)
     value_width = value.shape[3]
     if value_width < key.shape[3]:  # Latent attention has narrower values, which most fused kernels do not support.
         value = F.pad(value, (0, key.shape[3] - value_width))

@@ -210,9 +210,17 @@ def _normalise(states: Tensor, weight: Tensor, eps: float, offset: float) -> tup
 
 
 def _norm(states: Tensor, weight: Tensor, eps: float, offset: float) -> Tensor:
-    if not torch.is_grad_enabled():  # In decoding, the overhead of an autograd function is noticeable.
-        return _normalise(states, weight, eps, offset)[0]
-    return cast(Any, _Norm).apply(states, weight, eps, offset)
+    if not (_is_decoding(states) and states.is_cpu):
+        return cast(Any, _Norm).apply(states, weight, eps, offset)
+    norms = torch.linalg.vector_norm(states, dim=-1, keepdim=True)
+    inverse = torch.addcmul(_wrap_number(eps, states.dtype), norms, norms, value=1 / states.shape[-1]).rsqrt_()
+    return (states * inverse).mul_(weight + offset if offset else weight)
+
+
+@functools.cache
+def _wrap_number(number: float, dtype: torch.dtype) -> Tensor:
+    """torch takes longer to wrap a number than to add it to a few others."""
+    return torch.tensor(number, dtype=dtype, device="cpu")
 
 
 # --- gated MLPs ---
@@ -328,7 +336,7 @@ class _Rotary(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, states: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
         ctx.save_for_backward(cos, sin)
-        return apply_rotary(states, cos, sin).to(states.dtype)
+        return _apply_rotary(states, cos, sin).to(states.dtype)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
@@ -341,7 +349,7 @@ class _Rotary(torch.autograd.Function):
         return out.to(gradients[0].dtype), None, None
 
 
-def apply_rotary(states: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+def _apply_rotary(states: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     """Apply rotary embeddings to ``states`` [..., D]. ``cos`` and ``sin`` must broadcast to that shape."""
     half = states.shape[-1] // 2
     out = states * cos
@@ -352,11 +360,25 @@ def apply_rotary(states: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
 
 def _rotary(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
     """Rotate ``q`` [B, heads, T, D] and ``k`` [B, key heads, T, D] by ``cos`` and ``sin`` [B, T, D]."""
+    if _is_decoding(q):
+        return _rotate_single_tokens(q, cos, sin), _rotate_single_tokens(k, cos, sin)
     cos = cos.unsqueeze(1)
     sin = sin.unsqueeze(1)
-    if not torch.is_grad_enabled():
-        return apply_rotary(q, cos, sin).to(q.dtype), apply_rotary(k, cos, sin).to(k.dtype)
     return cast(Any, _Rotary).apply(q, cos, sin), cast(Any, _Rotary).apply(k, cos, sin)
+
+
+def _rotate_single_tokens(states: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+    """All layers get the same tables, so the form that needs the fewest calls is computed once and kept with them."""
+    if (tables := vars(sin).get("for_single_tokens")) is None:
+        first, second = sin.chunk(2, -1)
+        tables = vars(sin)["for_single_tokens"] = (cos.unsqueeze(1), torch.cat([-first, second], -1).unsqueeze(1))
+    rotated = (states * tables[0]).addcmul_(states.roll(states.shape[-1] // 2, -1), tables[1])
+    return rotated if rotated.dtype == states.dtype else rotated.to(states.dtype)
+
+
+def _is_decoding(states: Tensor) -> bool:
+    """With one token per row, the number of calls decides the time, and not their arithmetic."""
+    return not torch.is_grad_enabled() and states.ndim > 2 and states.shape[-2] == 1
 
 
 def _gated(gate: Tensor, up: Tensor, act: str) -> Tensor:
@@ -367,7 +389,7 @@ def _gated(gate: Tensor, up: Tensor, act: str) -> Tensor:
 
 def _fused_norm(states: Tensor, weight: Tensor, eps: float, offset: float) -> Tensor:
     if not offset:
-        return F.rms_norm(states, weight.shape, weight, eps)
+        return torch.rms_norm(states, weight.shape, weight, eps)
     dtype = torch.promote_types(states.dtype, torch.float32)  # offset + weight would be imprecise in 16 bits.
     return F.rms_norm(states.to(dtype), weight.shape, weight.to(dtype) + offset, eps).to(states.dtype)
 

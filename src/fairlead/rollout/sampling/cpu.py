@@ -58,7 +58,9 @@ class CpuMatmuls:
         has_dora = linears.uses_dora(members)  # DoRA also scales the frozen weight.
         product = self._get_half_copy(bases) if may_copy and not has_dora else None
         if product is None and may_copy and not any(map(is_quantised, bases)):
-            weight = linears.merge_weights(members, torch.float32)
+            has_adapters = any(map(linears.list_adapters, members))
+            read = partial(linears.merge_weights, members) if has_adapters else JoinedWeights(bases).read
+            weight = read(torch.float32).detach()
             return _build_packed(weight, linears.join_biases(members, torch.float32), num_rows)
         if has_dora:
             return linears.concatenate(members)
@@ -112,7 +114,9 @@ def _pack_int8(bases: Sequence[Any], bias: Tensor | None) -> Matmul:
 def _build_packed(weight: Tensor, bias: Tensor | None, num_rows: int) -> Matmul:
     has_few_rows = num_rows <= FEW_ROWS
     if onednn.is_preferred(weight):
-        return partial(onednn.linear, weight=weight if has_few_rows else onednn.prepack_weight(weight), bias=bias)
+        return partial(
+            onednn.linear, weight=weight.contiguous() if has_few_rows else onednn.prepack_weight(weight), bias=bias
+        )
     if weight.numel() >= (LARGE_FOR_FEW if has_few_rows else LARGE) and onednn.is_available():
         return partial(onednn.linear, weight=onednn.prepack_weight(weight), bias=bias)
     return partial(F.linear, weight=weight.t().contiguous().t(), bias=bias)

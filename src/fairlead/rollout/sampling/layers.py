@@ -90,7 +90,10 @@ class DecodingLayer:
         numbers = {getattr(module, "layer_idx", None) for module in layer.modules()} - {None}
         self._compiles = compiles and len(numbers) == 1 and not any(map(is_mixer, layer.modules()))
         self._number = next(iter(numbers), None)
-        self._twin = copy_layer(layer, replacements, keeps_kernels=not self._compiles)[layer]
+        copies = copy_layer(layer, replacements, keeps_kernels=not self._compiles)
+        self._twin = copies[layer]
+        for twin in () if self._compiles else copies.values():  # Python finds plain attributes much sooner.
+            vars(twin).update(twin._modules | twin._parameters)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         hidden = args[0] if args else kwargs["hidden_states"]

@@ -95,7 +95,7 @@ class Extension:
         outputs = list[Tensor]()
         parts = zip(*(states.split(sizes, 2) for states in (query, key, value)), strict=True)
         for (slot, start, end), (new_queries, new_keys, new_values) in zip(self.spans, parts, strict=True):
-            keys, values = self.cache.get_layer(layer)[:, slot : slot + 1, :, :end]
+            keys, values = (states[slot : slot + 1, :, :end] for states in self.cache.get_layer(layer))
             keys[:, :, start:] = new_keys
             values[:, :, start:] = new_values
             positions = torch.arange(end, device=query.device)
@@ -113,16 +113,21 @@ class DecodingStep:
 
     def __init__(self, cache: SlotCache, indices: Tensor) -> None:
         self._cache = cache
-        self._indices = indices
-        self._slots = torch.arange(len(indices), device=indices.device)
+        arange = partial(torch.arange, device=indices.device)
+        slots = arange(len(indices))[:, None, None]
+        self._places = {
+            num_heads: (slots, arange(num_heads)[:, None], indices[:, None, None])
+            for num_heads in {states.shape[2] for states in cache.layers.values()}
+        }
+        """For each number of key heads, the indices of the new keys in a layer of the cache."""
         self._recurrent = None if cache.recurrent is None else cache.get_recurrent(len(indices))
 
     def __call__(self, layer: int, query: Tensor, key: Tensor, value: Tensor, *options: Any) -> Tensor:
         """Return the attention output [R, heads, 1, D] for the new tokens."""
-        keys, values = self._cache.get_layer(layer).unbind()
+        keys, values = self._cache.get_layer(layer)
         if layer not in self._cache.sources:
-            keys[self._slots, :, self._indices] = key.squeeze(2).to(keys.dtype)
-            values[self._slots, :, self._indices] = value.squeeze(2).to(keys.dtype)
+            for cached, new in ((keys, key), (values, value)):
+                cached.index_put_(self._places[new.shape[1]], new if new.dtype == cached.dtype else new.to(cached))
         return self.attend(query, keys, values, *options)
 
     def mix(self, mixer: Mixer, hidden: Tensor) -> Tensor:
@@ -151,7 +156,7 @@ class FlashStep(DecodingStep):
         super().__init__(cache, indices)
         self._longest = longest
         self._layouts: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
-        for num_heads in {states.shape[2] for states in cache.layers.values()}:
+        for num_heads in self._places:
             starts = torch.arange(len(indices) * num_heads + 1, dtype=torch.int32, device=indices.device)
             lengths = (indices.int() + 1)[:, None].expand(-1, num_heads).flatten().contiguous()
             self._layouts[num_heads] = (starts, starts * cache.capacity, lengths)
@@ -204,7 +209,7 @@ class MaskedStep(DecodingStep):
         super().__init__(cache, indices)
         self._bands = bands
         self._ages = indices[:, None] - torch.arange(max(band.longest for band in bands), device=indices.device)
-        self._masks: dict[tuple[int | None, bool], Tensor] = {}
+        self._plans: dict[tuple[int | None, bool], list[tuple[slice, slice, Tensor]]] = {}
 
     def attend(
         self,
@@ -217,21 +222,25 @@ class MaskedStep(DecodingStep):
         sinks: Tensor | None = None,
     ) -> Tensor:
         uses_sdpa = softcap is None and sinks is None
-        if (window, uses_sdpa) not in self._masks:  # All layers of a kind share their mask.
-            self._masks[window, uses_sdpa] = self._build_mask(window, keys.dtype if uses_sdpa else None)
+        if (window, uses_sdpa) not in self._plans:  # All layers of a kind share their masks.
+            self._plans[window, uses_sdpa] = self._plan(window, keys.dtype if uses_sdpa else None)
 
-        outputs: list[Tensor] = []
+        outputs = [
+            decode(query[rows], keys[rows, :, span], values[rows, :, span], mask, scaling, None, softcap, sinks)
+            for rows, span, mask in self._plans[window, uses_sdpa]
+        ]
+        return torch.cat(outputs) if len(outputs) > 1 else outputs[0]
+
+    def _plan(self, window: int | None, dtype: torch.dtype | None) -> list[tuple[slice, slice, Tensor]]:
+        """Return the rows, keys and mask of each band. SDPA would convert a mask that is not additive in ``dtype``."""
+        ages = self._ages[:, None, None]
+        mask = (ages >= 0) if window is None else (ages >= 0) & (ages < window)
+        if dtype is not None:
+            mask = torch.zeros_like(mask, dtype=dtype).masked_fill_(~mask, -torch.inf)
+
+        plan: list[tuple[slice, slice, Tensor]] = []
         for band in self._bands:
             rows = slice(band.start, band.end)
             span = slice(0 if window is None else max(0, band.shortest - window), band.longest)
-            mask = self._masks[window, uses_sdpa][rows, ..., span]
-            outputs.append(
-                decode(query[rows], keys[rows, :, span], values[rows, :, span], mask, scaling, None, softcap, sinks)
-            )
-        return torch.cat(outputs) if len(outputs) > 1 else outputs[0]
-
-    def _build_mask(self, window: int | None, dtype: torch.dtype | None) -> Tensor:
-        """With a ``dtype``, the mask is additive. SDPA would otherwise convert it in every layer."""
-        ages = self._ages[:, None, None]
-        mask = (ages >= 0) if window is None else (ages >= 0) & (ages < window)
-        return mask if dtype is None else torch.zeros_like(mask, dtype=dtype).masked_fill_(~mask, -torch.inf)
+            plan.append((rows, span, mask[rows, ..., span]))
+        return plan

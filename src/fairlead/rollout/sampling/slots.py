@@ -32,6 +32,7 @@ class SlotCache:
         self._cleared = 0
         self.layers: dict[int, Tensor] = {}
         """The states [2, slots, key heads, capacity, D] of each layer that computes keys of its own."""
+        self._halves: dict[int, Sequence[Tensor]] = {}
         self.sources: dict[int, int] = {}
         """For a layer that reuses keys and values, as in Gemma 4, the layer that computes them."""
         self.recurrent: Any = None
@@ -47,8 +48,9 @@ class SlotCache:
     def state_bytes(self) -> int:
         return sum(states.nbytes for states in _list_states(self.recurrent))
 
-    def get_layer(self, layer: int) -> Tensor:
-        return self.layers[self.sources.get(layer, layer)]
+    def get_layer(self, layer: int) -> Sequence[Tensor]:
+        """Return the keys and the values that a layer reads."""
+        return self._halves[self.sources.get(layer, layer)]
 
     def get_recurrent(self, num_rows: int) -> Any:
         """Return a cache of transformers whose states are views of the first slots."""
@@ -63,6 +65,7 @@ class SlotCache:
             shape = (2, self.num_slots, heads, self.capacity, size)
             self.layers[layer] = values.new_empty(shape, dtype=get_compute_dtype(values))
             self.layers[layer][..., : self._cleared, :] = 0
+            self._halves[layer] = self.layers[layer].unbind()
 
         self.layers[layer][0, :rows, :, :length] = keys
         self.layers[layer][1, :rows, :, :length] = values
