@@ -38,8 +38,7 @@ def build_online_settings(algorithm, reward):
 @pytest.mark.sample("lfm2")
 def test_dpo_continues_sft_and_merges(family_folder):
     run = train("dpo", family_folder / "sft", family_folder / "dpo", FAST).path
-    assert read_fallbacks(run).keys() <= {"packing", "memory_trace"}
-    assert ("packing" in read_fallbacks(run)) == (family_folder.name in HYBRIDS)
+    assert read_fallbacks(run).keys() <= {"memory_trace"}
     merge(run, family_folder / "merged")
     merged = load_plain(family_folder.name, family_folder / "merged")
     compare_policy(run, load_plain(family_folder.name, family_folder / "base", run / "model"), merged)

@@ -6,13 +6,21 @@ import pytest
 import torch
 
 import fairlead
+from fairlead.config import ModelSection
+from fairlead.models.backend import Backend
+from fairlead.models.loading.load import load_base
+from fairlead.models.roles import Models
 from fairlead.ops import compilation
+from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.run.loading import compilation as choice
+from fairlead.types import Sampling
 from tests.census.check import PAIRS, read_fallbacks, train
-from tests.census.models import save_checkpoint
+from tests.census.models import build_tokenizer, save_checkpoint
 from tests.devices import cuda_stand_ins
 from tests.devices.cuda_stand_ins import RecordedGraph
 from tests.operations import VIEWS, Operations
+from tests.rollout.sampling.responses import sample
+from tests.tiny import build_tiny_models, check_sampler
 
 HALF = {"model.dtype": "bfloat16", "model.adapter": "lora"}
 SGD = {"optim.name": "sgd", "optim.learning_rate": 0.02, "train.steps": 4}
@@ -154,8 +162,60 @@ def test_a_lora_step_of_30_layers_launches_at_most_2000_kernels(tmp_path, monkey
     assert 30 * 30 < launches <= 2000
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_token_of_30_layers_launches_at_most_600_kernels_and_never_waits(tmp_path, monkeypatch):
+    from torch._inductor import config
+    from torch.profiler import profile
+
+    monkeypatch.setattr(config.cpp, "enable_kernel_profile", True)
+    monkeypatch.setattr(Backend, "key_multiple", 128)
+    cuda_stand_ins.imitate_kernels(monkeypatch)
+    base = save_checkpoint("llama", tmp_path / "base", num_hidden_layers=30, num_key_value_heads=2)
+    section = ModelSection(path=base, dtype="bfloat16", adapter="lora")
+    loaded = load_base(section, build_tokenizer(), None, seed=0, device=torch.device("cpu"))
+    models = Models(loaded, ("policy",), adapter=section.adapter, autocast=torch.bfloat16)
+    choice.compile_for_sampling(models, True, 0)
+    compute, profilers = SlotDecoder._compute_step, []
+
+    def watch(*arguments):
+        with profile() as profiler:
+            profilers.append(profiler)
+            return compute(*arguments)
+
+    check_sampler(models)
+    monkeypatch.setattr(SlotDecoder, "_compute_step", watch)
+    sample(models, Sampling(3, temperature=0.7, min_new_tokens=3), rows=14)
+    assert models.fast_paths.uses("compiled_decoding") and models.fast_paths.uses("flash_decoding")
+
+    launches = sum(count_launches(event) for event in profilers[-1].events() if event.cpu_parent is None)
+    print("LAUNCHES", launches)
+    assert 30 * 10 < launches <= 600
+    waits = [event for event in profilers[-1].events() if event.name in ("aten::item", "aten::nonzero")]
+    assert all(is_inside(event, "aten::_flash_attention_forward") for event in waits)  # That is the stand-in.
+
+
+def is_inside(event, name):
+    return event is not None and (event.name == name or is_inside(event.cpu_parent, name))
+
+
+@pytest.mark.parametrize(
+    ("setting", "num_steps", "compiles"), [("auto", 100, False), ("auto", 10**7, True), (False, 10**7, False)]
+)
+def test_a_model_that_only_samples_is_compiled_if_that_is_repaid(setting, num_steps, compiles, monkeypatch):
+    models = build_tiny_models(("policy",))
+    choice.compile_for_sampling(models, "auto", 10**7)
+    assert not models.backend.compiles
+
+    cuda_stand_ins.imitate_kernels(monkeypatch)
+    choice.compile_for_sampling(models, setting, num_steps)
+    assert models.backend.compiles == compiles
+
+
 def count_launches(event):
     name = event.name.rpartition("::")[2]
+    if name == "_flash_attention_forward":
+        return 2
     if name.startswith("_varlen_attn"):
         return 4 if name.endswith("backward") else 2  # The kernels that these launch on a GPU.
     if event.name.startswith("aten::"):

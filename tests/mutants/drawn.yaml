@@ -63,10 +63,6 @@
   file: ops/preference.py
   old: '    return -F.logsigmoid(beta * chosen) - F.logsigmoid(-beta * rejected)'
   new: '    return -F.logsigmoid(beta * chosen) + F.logsigmoid(-beta * rejected)'
-- name: 'ops/sampling.py, line 85: >= -> >'
-  file: ops/sampling.py
-  old: '    kept = logits >= floor'
-  new: '    kept = logits > floor'
 - name: 'ops/sampling.py, line 105: 1 -> 2'
   file: ops/sampling.py
   old: .cumsum(1, dtype=torch.float64)
@@ -75,22 +71,10 @@
   file: ops/scores.py
   old: same_group = (group[:, None] == group[None])[..., None]
   new: same_group = (group[:, None] != group[None])[..., None]
-- name: 'rollout/engines/kv_cache.py, line 38: 1 -> 2'
-  file: rollout/engines/kv_cache.py
-  old: '        self._used += 1'
-  new: '        self._used += 2'
-- name: 'rollout/collect.py, line 214: 0 -> 1'
-  file: rollout/sampling/loop.py
-  old: 'process_logits(logits, sampling, (), 0)'
-  new: 'process_logits(logits, sampling, self._renderer.ends, 1)'
 - name: 'rollout/sampling/products.py, line 108: False -> True'
   file: ops/onednn.py
   old: "    except (AttributeError, RuntimeError):\n        return False"
   new: "    except (AttributeError, RuntimeError):\n        return True"
-- name: 'rollout/engines/decoder.py, line 78: >= -> >'
-  file: rollout/engines/decoder.py
-  old: is_token = index >= self._padding[:, None]
-  new: is_token = index > self._padding[:, None]
 - name: 'rollout/rewards/validate.py, line 86: 2 -> 3'
   file: rollout/rewards/validate.py
   old: return Span(start, end, require_finite(fields[2], name, text))

@@ -200,7 +200,7 @@ ops/scores.py:
 - tests/algorithms/test_laws.py
 - tests/algorithms/test_golden.py
 - tests/algorithms/test_reward_heads.py
-rollout/engines/kv_cache.py:
+rollout/sampling/model_decoder.py:
 - tests/rollout/sampling/test_continuous.py
 - tests/rollout/engines/test_native.py
 - tests/rollout/sampling/test_layers.py
@@ -235,7 +235,10 @@ rollout/sampling/layers.py:
 - tests/rollout/sampling/test_matmuls.py
 - tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
-rollout/engines/layer_step.py:
+rollout/engines/hf_generate.py:
+- tests/rollout/engines/test_hf_generate.py
+rollout/sampling/draws.py:
+- tests/ops/test_sampling.py
 - tests/rollout/engines/test_native.py
 - tests/rollout/sampling/test_layers.py
 - tests/rollout/sampling/test_static_steps.py
@@ -259,7 +262,7 @@ ops/onednn.py:
 - tests/rollout/sampling/test_layers.py
 - tests/rollout/sampling/test_stop_strings.py
 - tests/rollout/engines/test_hf_generate.py
-rollout/engines/decoder.py:
+rollout/sampling/slot_decoder.py:
 - tests/rollout/sampling/test_continuous.py
 - tests/rollout/engines/test_native.py
 - tests/rollout/sampling/test_layers.py

@@ -266,14 +266,14 @@
 
 - name: the nucleus loses the token that fills it
   file: ops/sampling.py
-  old: num_kept = (cumulative - probs < top_p).sum(1)
-  new: num_kept = (cumulative < top_p).sum(1).clamp(min=1)
+  old: masses.cumsum(1, dtype=torch.int32) - masses < missing
+  new: masses.cumsum(1, dtype=torch.int32) < missing
   peers: 7
 
 - name: top-k keeps one less
   file: ops/sampling.py
-  old: logits.masked_fill(logits < floor, -torch.inf)
-  new: logits.masked_fill(logits <= floor, -torch.inf)
+  old: logits.masked_fill(logits < floors, -torch.inf)
+  new: logits.masked_fill(logits <= floors, -torch.inf)
 
 - name: both draws of a token are one
   file: ops/sampling.py
@@ -752,21 +752,21 @@
   new: math.exp2(min(
 
 - name: the temperature multiplies
-  file: rollout/sampling/responses.py
-  old: logits.div_(sampling.temperature)
-  new: logits.mul_(sampling.temperature)
+  file: rollout/sampling/draws.py
+  old: logits.div_(choice.temperature
+  new: logits.mul_(choice.temperature
   peers: 7
 
 - name: a response may end before its minimum
-  file: rollout/sampling/loop.py
+  file: rollout/sampling/draws.py
   old: logits[:, end].masked_fill_(is_early, -torch.inf)
   new: pass
   peers: 24
 
 - name: the log-probabilities of generate ignore the minimum length
-  file: rollout/sampling/responses.py
-  old: logits[:early, end] = -torch.inf
-  new: logits[:early, end] += 0.0
+  file: rollout/engines/hf_generate.py
+  old: len(logits), self._renderer.ends, logits.device)
+  new: len(logits), (), logits.device)
   peers: 24
 
 - name: what could not be drawn is not recorded
@@ -843,14 +843,14 @@
   new: stream_key(seed, "prompts", 0)
 
 - name: the first new token repeats a position
-  file: rollout/engines/decoder.py
-  old: self._positions = (lengths - 1)[owner][:, None]
-  new: self._positions = (lengths - 2)[owner][:, None]
+  file: rollout/sampling/slot_decoder.py
+  old: row.length - row.saved_positions]
+  new: row.length - row.saved_positions - 1]
 
 - name: rows that finish take others with them
-  file: rollout/engines/kv_cache.py
-  old: (~done[num_remaining:]).nonzero()[:, 0] + num_remaining
-  new: (~done[num_remaining:]).nonzero()[:, 0]
+  file: rollout/sampling/model_decoder.py
+  old: return tokens[order]
+  new: 'return tokens[: len(order)]'
 
 - name: the worst responses are selected
   file: rollout/select.py
@@ -862,10 +862,10 @@
   old: len(counts) / counts.total() if counts else 0.0
   new: len(counts) / len(counts) if counts else 0.0
 
-- name: a lean layer forgets its residual
-  file: rollout/engines/layer_step.py
-  old: return states + parts.down(parts.activation(gate).mul_(up))
-  new: return parts.down(parts.activation(gate).mul_(up))
+- name: joined projections all give the first one's output
+  file: rollout/sampling/layers.py
+  old: compute(states)[self.index]
+  new: compute(states)[0]
 
 - name: no end of sequence is appended
   file: data/rendering/render.py

@@ -37,6 +37,7 @@ from fairlead.evaluation.reward_models import evaluate_reward_model, select_labe
 from fairlead.evaluation.tasks import find_harness
 from fairlead.results.tracking import ProgressLines
 from fairlead.rollout.agents.agent import Agent
+from fairlead.rollout.engines import Engine, require_engine
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.pairwise_judge import Judge, create_judge
 from fairlead.rollout.rewards.environment import list_own_rewards
@@ -100,6 +101,7 @@ def evaluate(
     max_turns: int | None = None,
     tool_timeout: float | None = TOOL_TIMEOUT,
     generation_batch_size: int = 64,
+    engine: Engine = "native",
     device: str = "auto",
     out: str | Path | None = None,
     say: Callable[[str], None] = messages.log,
@@ -133,6 +135,7 @@ def evaluate(
             environment's or the agent's own score is measured too. Those of a run are used only if they are passed.
         max_new_tokens, temperature, top_k, top_p, seed: how every model samples its responses.
         generation_batch_size: the number of responses that are sampled at once.
+        engine: what samples the responses: "native", "vllm" or transformers' "generate".
         device: where the models run, such as "cpu" or "cuda". "auto" uses a GPU if there is one.
         say: receives each progress message.
         out: the folder for the results of models that are not runs. The default is `runs/evaluated`.
@@ -150,6 +153,7 @@ def evaluate(
         _check_reward_names(scores, lower_is_better=name)
     sizes = {"num_samples": num_samples, "num_prompts": num_prompts, "max_new_tokens": max_new_tokens}
     check_sampling(temperature, **sizes, generation_batch_size=generation_batch_size)
+    require_engine(engine)
     if tasks:
         find_harness()
 
@@ -179,6 +183,7 @@ def evaluate(
         tasks=tasks.split(",") if isinstance(tasks, str) and tasks else tasks,
         task_limit=task_limit,
         generation_batch_size=generation_batch_size,
+        engine=engine,
         label=label,
         num_probed=num_prompts,
         toolbox=toolbox,

@@ -31,7 +31,7 @@ from fairlead.results.diagnostics.win_rates import compare_by_score, estimate_co
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_model_name
 from fairlead.rollout.buffer import group_by_prompt
-from fairlead.rollout.engines.native import NativeSampler
+from fairlead.rollout.engines import Engine, open_sampler
 from fairlead.rollout.episodes.batches import sample_and_score
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
@@ -41,7 +41,9 @@ from fairlead.rollout.rewards import EnsembleReward, ModelReward, open_reward
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import build_episode_fields, build_reasoning_fields
+from fairlead.rollout.vllm.local import close_engine
 from fairlead.run.inputs.data_length import extend_length_limit
+from fairlead.run.loading.compilation import compile_for_sampling
 from fairlead.types import (
     Advance,
     Demonstration,
@@ -147,6 +149,7 @@ class EvaluationPlan:
     otherwise break ties.
     """
     generation_batch_size: int = 64
+    engine: Engine = "native"
     label: str | None = None
     """The label or attribute to evaluate, for a reward model that has several."""
     num_probed: int = 64
@@ -186,18 +189,23 @@ def sample_responses(
     if not plan.prompts:
         return SampledRun(run, models, draws, [], {})
     renderer = run.renderer(plan.sampling.max_new_tokens)
-    sampler = NativeSampler(
-        models, renderer, rows=plan.generation_batch_size, progress=partial(_start_phase, plan.progress, run.name)
-    )
+    num_batches = draws * math.ceil(len(plan.prompts) / plan.generation_batch_size)
+    compile_for_sampling(models, "auto", num_batches * plan.sampling.max_new_tokens)
+    progress = partial(_start_phase, plan.progress, run.name)
+    sampler = open_sampler(plan.engine, models, renderer, rows=plan.generation_batch_size, progress=progress)
     if plan.toolbox is not None:
         sampler = EpisodeSampler(sampler, plan.toolbox, plan.max_turns)
     # A reward may read the environments, so it is called while they are open. Other rewards are loaded one at a time.
     sources = plan.scores if plan.toolbox is not None and plan.toolbox.makes_problems else {}
     rewards = {name: open_reward(source, renderer, device=plan.device) for name, source in sources.items()}
-    by_sample = [
-        sample_and_score(sampler, plan.prompts, rewards, sampling=plan.sampling, key=(plan.seed, purpose, sample))
-        for sample in range(draws)
-    ]
+    try:
+        by_sample = [
+            sample_and_score(sampler, plan.prompts, rewards, sampling=plan.sampling, key=(plan.seed, purpose, sample))
+            for sample in range(draws)
+        ]
+    finally:
+        close_engine(models)  # The next model needs the memory of vLLM.
+
     rollouts = [rollout for group in zip(*(each for each, _ in by_sample), strict=True) for rollout in group]
     scores: dict[str, list[float]] = {}
     for name in plan.scores:

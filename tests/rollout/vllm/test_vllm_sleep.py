@@ -6,9 +6,12 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
+from tests.census.models import save_checkpoint
 from tests.tiny import build_tiny_models, build_tiny_tokenizer
 
+import fairlead
 from fairlead.data.rendering.render import Renderer
+from fairlead.errors import ConfigError
 from fairlead.rollout.sampling.requests import Request
 from fairlead.rollout.vllm import local as vllm
 from fairlead.types import Prompt, Sampling
@@ -120,3 +123,15 @@ def test_the_matmul_precision_survives_what_vllm_sets():
         assert torch.get_float32_matmul_precision() == "high"
     finally:
         torch.set_float32_matmul_precision("highest")
+
+
+def test_evaluate_gives_each_model_an_engine_and_closes_it(sampler, tmp_path, monkeypatch):
+    closed = []
+    monkeypatch.setattr(vllm._Engine, "close", lambda engine: closed.append(len(engine._llm.requests)))
+    policy, reference = (save_checkpoint("llama", tmp_path / name) for name in ("policy", "reference"))
+    options = {"prompts": ["Why?", "How?"], "num_samples": 3, "max_new_tokens": 4, "out": tmp_path / "results"}
+    results = fairlead.evaluate(policy, reference=reference, engine="vllm", **options)
+    assert closed == [6, 6] and results["policy"]["length"]["mean"] == 1
+
+    with pytest.raises(ConfigError, match="unknown engine 'sglang'"):
+        fairlead.evaluate(policy, engine="sglang", **options)

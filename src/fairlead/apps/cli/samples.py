@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -194,6 +194,9 @@ def evaluate(
     ] = None,
     as_json: AsJson = False,
     generation_batch_size: Annotated[int, typer.Option(min=1, help="Number of responses sampled per batch.")] = 64,
+    engine: Annotated[
+        Literal["native", "generate", "vllm"], typer.Option(help="What samples the responses.")
+    ] = "native",
     device: Device = "auto",
     label: Annotated[
         str | None,
@@ -238,6 +241,7 @@ def evaluate(
         agent=agent,
         max_turns=max_turns,
         generation_batch_size=generation_batch_size,
+        engine=engine,
         device=device,
         out=out,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import hashlib
 import json
+import math
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -44,6 +45,7 @@ from fairlead.run.inputs.data_length import extend_length_limit, fit_all_prompts
 from fairlead.run.inputs.images import refuse_unsupported
 from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.loading.build import build_renderer
+from fairlead.run.loading.compilation import compile_for_sampling
 from fairlead.run.settings.resolve import resolve
 from fairlead.types import Prompt, Rollout
 from fairlead.utils import messages
@@ -229,6 +231,8 @@ def _sample(
             f"model's {limit} positions",
             hint="lower max_new_tokens" + (f", or set data.max_prompt_length={room}" if room > 0 else ""),
         )
+    num_batches = math.ceil(num_samples * len(prompts) / options.generation_batch_size)
+    compile_for_sampling(models, recipe.model.compile, num_batches * options.max_new_tokens)
     sampler = open_sampler(
         options.engine,
         models,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +22,7 @@ from fairlead.images import codec
 from fairlead.images.markers import list_digests
 from fairlead.images.processor import choose_image_size, open_processor
 from fairlead.images.store import HeldImage, hold_image
-from fairlead.inference.serving.scheduler import Job, Scheduler, round_to_power
+from fairlead.inference.serving.scheduler import Job, Scheduler
 from fairlead.models.architecture import get_max_positions, is_multimodal
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
@@ -40,8 +41,10 @@ from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.protocol.server import Updates
 from fairlead.rollout.protocol.structure import build_grammar
 from fairlead.rollout.sampling.controls import Controls
+from fairlead.rollout.sampling.draws import round_to_power
 from fairlead.rollout.sampling.requests import Draws, Request
 from fairlead.rollout.sampling.responses import SampledTokens, add_model_end_tokens, build_rollout
+from fairlead.run.loading.compilation import compile_for_sampling
 
 DEFAULT_NEW_TOKENS = 4096
 """The length limit of a request that sets none, unless the model's generation config has a higher one."""
@@ -84,7 +87,9 @@ class ServedModel:
     def load(cls, path: str, device: torch.device) -> Self:
         """Load a policy as `fairlead generate` and `fairlead evaluate` do."""
         run = open_model(path)
-        return cls(load_policy(run, device), run.renderer())
+        models = load_policy(run, device)
+        compile_for_sampling(models, "auto", num_steps=math.inf)
+        return cls(models, run.renderer())
 
     async def generate(self, request: ChatRequest) -> Updates:
         loop = asyncio.get_running_loop()

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Literal
+import importlib.util
+from typing import Literal, get_args
 
 from fairlead.data.rendering.render import Renderer
+from fairlead.errors import ConfigError
 from fairlead.models.roles import Models
 from fairlead.types import Sampler, ShowProgress, no_progress
 
 Engine = Literal["native", "generate", "vllm"]
+
+
+def require_engine(engine: str) -> None:
+    """Raise ConfigError unless this is the name of an engine that is installed."""
+    if engine not in get_args(Engine):
+        raise ConfigError(f"unknown engine {engine!r}", hint=f"use one of {', '.join(get_args(Engine))}")
+    if engine == "vllm" and importlib.util.find_spec("vllm") is None:
+        raise ConfigError("engine=vllm: vLLM is not installed", hint="pip install vllm, or set engine=native")
 
 
 def open_sampler(
@@ -25,6 +35,7 @@ def open_sampler(
     Only the native engine reports progress. Raises ConfigError if vLLM is requested but is not installed or does not
     support the models.
     """
+    require_engine(engine)
     if engine == "native":
         from fairlead.rollout.engines.native import NativeSampler
 

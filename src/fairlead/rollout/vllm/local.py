@@ -8,7 +8,6 @@ cache computes each prompt once. On a GPU, vLLM sleeps whenever it does not samp
 from __future__ import annotations
 
 import gc
-import importlib.util
 import math
 import os
 import random
@@ -92,14 +91,12 @@ def build_turn_parameters(
 class VllmSampler:
     """Samples from the policy, up to ``rows`` responses at a time. Samplers of the same models share one engine.
 
-    Raises ConfigError if vLLM is not installed or cannot apply the adapter.
+    Raises ConfigError if vLLM cannot apply the adapter.
     """
 
     def __init__(
         self, models: Models, renderer: Renderer, *, rows: int = 64, memory_share: float | None = None
     ) -> None:
-        if importlib.util.find_spec("vllm") is None:
-            raise ConfigError("engine=vllm: vLLM is not installed", hint="pip install vllm, or set engine=native")
         if models.is_peft and any(
             getattr(config, "target_parameters", None) for config in models.network.peft_config.values()
         ):
