@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -97,6 +98,7 @@ def sampler(place: Place) -> Iterator[Found | Skipped]:
     kinds = [
         ("float32", torch.float32, None, 1e-4),
         (place.half_name, place.half, None, 0.05),
+        (f"{place.half_name}, compiled", place.half, None, 0.05),
         (f"float32, the trainer under {place.half_name} autocast", torch.float32, place.half, 0.05),
     ]
     for name, dtype, autocast, bound in kinds:
@@ -104,7 +106,12 @@ def sampler(place: Place) -> Iterator[Found | Skipped]:
             yield Skipped(name, "needs CUDA")
             continue
         models = little.policy("llama", place.device, dtype=dtype, autocast=autocast)
+        models.backend = replace(models.backend, compiles=name.endswith("compiled"))
+        notices: list[str] = []
+        models.fast_paths.notify = notices.append
         samples = _sample(models, _build_prompts(PROMPTS[place.on_gpu]), rows=64, new_tokens=NEW_TOKENS[place.on_gpu])
+        yield Found(f"{name}, fallbacks", len(notices), 0, "; ".join(notices))
+
         trees = [Tree(rollout.prompt_ids, (rollout.response_ids,)) for rollout in samples]
         trainer_logprobs = measure_tokens(models, trees, temperature=1.0, budget=4096)["behaviour_logprobs"]
         gaps = torch.cat(trainer_logprobs) - torch.tensor(

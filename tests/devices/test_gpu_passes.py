@@ -189,7 +189,6 @@ def test_a_token_of_30_layers_launches_at_most_600_kernels_and_never_waits(tmp_p
     assert models.fast_paths.uses("compiled_decoding") and models.fast_paths.uses("flash_decoding")
 
     launches = sum(count_launches(event) for event in profilers[-1].events() if event.cpu_parent is None)
-    print("LAUNCHES", launches)
     assert 30 * 10 < launches <= 600
     waits = [event for event in profilers[-1].events() if event.name in ("aten::item", "aten::nonzero")]
     assert all(is_inside(event, "aten::_flash_attention_forward") for event in waits)  # That is the stand-in.

@@ -44,7 +44,7 @@ def test_results_equal_those_of_transformers(get_model, family, disabled):
     assert restored == [each["input_ids"][0].tolist() for each in inputs]
     if not disabled:
         assert models.fast_paths.allows("image_features")
-        assert models.forest == (family not in ("qwen3_5", "gemma3", "gemma4"))
+        assert models.forest == (family not in ("gemma3", "gemma4"))
 
     expected = torch.cat([compute_plain_logprobs(plain, each, response) for each in inputs for response in RESPONSES])
     actual = compute_logprobs(models, ids)

@@ -24,7 +24,8 @@ from fairlead.images.markers import to_marker
 from fairlead.images.store import store_image
 from fairlead.models import image_inputs
 from fairlead.rollout.endpoint import _build_content
-from fairlead.rollout.sampling.products import prepack_linears
+from fairlead.rollout.policy import load_policy
+from fairlead.rollout.sampling.decoding import decoding
 from tests.census.models import save_checkpoint
 from tests.images.plain import ROWS, compute_plain_logprobs, process
 from tests.images.tiny import FAMILIES, draw
@@ -156,12 +157,14 @@ def test_a_separate_reward_model_shares_the_features_of_its_tower(get_model, mon
 
 @pytest.mark.sample("qwen3_vl")
 @pytest.mark.parametrize("family", FAMILIES)
-def test_decoding_repacks_the_text_model_but_not_the_tower(get_model, family):
-    model = AutoModelForImageTextToText.from_pretrained(get_model(family))
-    text_layers = {module for module in model.get_decoder().modules() if isinstance(module, torch.nn.Linear)}
-    with prepack_linears(model):
-        replaced = {module for module in model.modules() if "forward" in vars(module)}
-    assert replaced == text_layers | {model.lm_head}
+def test_decoding_changes_the_text_model_but_not_the_tower(get_model, family):
+    """The tower's features are cached, so they must round alike whether sampling or training asks for them first."""
+    models = load_policy(str(get_model(family)), device=torch.device("cpu")).models
+    model = models.causal
+    forwards = {module: module.forward for module in model.modules()}
+    with decoding(models, "policy"):
+        replaced = {module for module, forward in forwards.items() if module.forward != forward}
+    assert replaced == {*model.get_decoder().layers, model.lm_head}
 
 
 def kill_at_step_three(event):

@@ -50,10 +50,10 @@ def count_tokens(model):
     return counts
 
 
-@pytest.mark.parametrize("kind", ["hybrid", "own logits", "encoder"])
+@pytest.mark.parametrize("kind", ["unpacked", "own logits", "encoder"])
 def test_groups_give_the_outputs_and_gradients_of_one_batch(kind, monkeypatch):
     model, role, field = (
-        (build_encoder(), "reward", "scores") if kind == "encoder" else (build_model("lfm2"), "policy", "logprobs")
+        (build_encoder(), "reward", "scores") if kind == "encoder" else (build_model("bloom"), "policy", "logprobs")
     )
     paths = FastPaths({"chunked_head": {"used": kind != "own logits", "reason": "test"}})
     models = Models(prepare(model, build_tokenizer(), None, CPU, fast_paths=paths), (role,))

@@ -12,7 +12,7 @@ from fairlead.models.fast import kernels
 from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
 from fairlead.ops import onednn, onednn_training
-from fairlead.rollout.sampling.products import is_linear
+from fairlead.rollout.sampling.linears import is_supported
 from tests.families import build_plain_model
 from tests.tiny import CPU, build_tiny_tokenizer
 
@@ -83,10 +83,10 @@ def test_autocast_uses_torch(shapes):
 def test_the_sampler_still_knows_the_layers():
     base = prepare(build_plain_model("llama"), build_tiny_tokenizer(), None, CPU)
     layer = base.model.model.layers[0].mlp.up_proj
-    assert "forward" in vars(layer) and is_linear(layer)
+    assert "forward" in vars(layer) and is_supported(layer)
 
     Models(base, ("policy",), adapter=ModelSection(adapter={"rank": 2}).adapter)
-    assert is_linear(base.model.model.layers[0].mlp.up_proj)
+    assert is_supported(base.model.model.layers[0].mlp.up_proj)
 
 
 def test_a_wrong_gradient_disables_the_kernels_with_one_notice(monkeypatch):

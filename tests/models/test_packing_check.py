@@ -123,8 +123,13 @@ def test_a_lost_gradient_of_a_shared_prompt_is_found(monkeypatch):
     assert "its gradient differs" in find_reason(build_model("llama"))
 
 
-@pytest.mark.sample("lfm2")
+@pytest.mark.sample("lfm2", "deepseek_v32")
 @pytest.mark.parametrize("family", ["lfm2", "qwen3_5", "granitemoehybrid", "deepseek_v32"])
-def test_hybrid_and_sparse_models_are_neither_packed_nor_planned_as_packed(family):
+def test_the_plan_forecasts_that_hybrid_models_are_packed_and_sparse_ones_are_not(family):
     model = build_model(family)
-    assert find_reason(model) and not attention.can_pack(model.config)
+    assert (find_reason(model) is None) == attention.can_pack(model.config) == (family != "deepseek_v32")
+
+
+def test_a_recurrent_layer_that_is_not_recognised_is_found_as_a_leak(monkeypatch):
+    monkeypatch.setattr("fairlead.models.fast.recurrent.is_mixer", lambda _: False)
+    assert find_reason(build_model("lfm2")) == "tokens also interact outside attention"

@@ -16,7 +16,9 @@ from fairlead.trl import GRPOConfig, GRPOTrainer
 @pytest.mark.parametrize("family", ["qwen3", "gemma3", "qwen3_moe"])
 def test_the_cache_has_the_autocast_dtype(tmp_path, monkeypatch, family, dtype):
     dtypes, write = set(), SlotCache.write
-    monkeypatch.setattr(SlotCache, "write", lambda cache, *args: write(cache, *args) or dtypes.add(cache.states.dtype))
+    monkeypatch.setattr(
+        SlotCache, "write", lambda cache, *args: write(cache, *args) or dtypes.add(cache.layers[args[0]].dtype)
+    )
     monkeypatch.setattr("fairlead.models.precision.has_fast_bf16", lambda _: dtype == torch.bfloat16)
     trainer = GRPOTrainer(
         save_checkpoint(family, tmp_path / "base"),

@@ -81,8 +81,10 @@ def test_the_cache_stays_within_the_free_memory(alone, monkeypatch):
     token_bytes = 2 * 2 * 32 * 8  # Keys and values of two layers, of width 32, in float64.
     monkeypatch.setattr(scheduler, "MIN_CAPACITY", 8)
     monkeypatch.setattr(devices, "read_memory", lambda _: (2 * 300 * token_bytes, 0))
-    opened, open_decoder = [], scheduler.open_slot_decoder
-    monkeypatch.setattr(scheduler, "open_slot_decoder", lambda *each: opened.append(each[2:]) or open_decoder(*each))
+    opened, open_decoder = [], scheduler.Decoding.open_decoder
+    monkeypatch.setattr(
+        scheduler.Decoding, "open_decoder", lambda *each: opened.append(each[1:]) or open_decoder(*each)
+    )
     with open_server(build_model()) as client:
         assert ask_together(client) == alone
     assert max(slots * capacity for slots, capacity in opened) <= 300 and max(opened)[0] > 1

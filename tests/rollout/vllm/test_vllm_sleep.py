@@ -129,7 +129,12 @@ def test_evaluate_gives_each_model_an_engine_and_closes_it(sampler, tmp_path, mo
     closed = []
     monkeypatch.setattr(vllm._Engine, "close", lambda engine: closed.append(len(engine._llm.requests)))
     policy, reference = (save_checkpoint("llama", tmp_path / name) for name in ("policy", "reference"))
-    options = {"prompts": ["Why?", "How?"], "num_samples": 3, "max_new_tokens": 4, "out": tmp_path / "results"}
+    options = {
+        "prompts": [{"prompt": "Why?"}, {"prompt": "How?"}],
+        "num_samples": 3,
+        "max_new_tokens": 4,
+        "out": tmp_path / "results",
+    }
     results = fairlead.evaluate(policy, reference=reference, engine="vllm", **options)
     assert closed == [6, 6] and results["policy"]["length"]["mean"] == 1
 

@@ -53,7 +53,7 @@ def merge_weights(modules: Sequence[Any], dtype: torch.dtype) -> Tensor:
         weight = JoinedWeights([get_base(module)]).read(dtype)
         if names := list_adapters(module):
             down, up = join_factors([module], at_least_fp32(dtype))
-            weight = torch.addmm(weight.to(up.dtype), up, down)
+            weight = weight.to(up.dtype, copy=True).addmm_(up, down)  # Autocast leaves in-place operations alone.
             if uses_dora([module]):
                 weight *= dora.get_scale(module, names[0])[:, None]
             weight = round_weights(weight, dtype, "decoding")
