@@ -51,7 +51,8 @@ def install(model: Any) -> None:
 def _forward(module: nn.Module, *args: Any, forest: Any = None, cache_attention: Any = None, **kwargs: Any) -> Any:
     """Hand the mixer to the object that knows the layout of the pass. Without one, nothing changes."""
     forward = patches.get_inner_forward(module, Patch.SEQUENCES)
-    if forest is None and cache_attention is None:
+    layout = cache_attention or forest
+    if layout is None:
         return forward(*args, **kwargs)
 
     hidden, *others = args or [kwargs.pop("hidden_states")]
@@ -60,7 +61,7 @@ def _forward(module: nn.Module, *args: Any, forest: Any = None, cache_attention:
         caches = dict.fromkeys(kwargs.keys() & CACHE_NAMES, cache)
         return forward(states, *others, **kwargs | caches | {"attention_mask": None} | options)
 
-    return (cache_attention or forest).mix(mix, hidden)
+    return layout.mix(mix, hidden)
 
 
 @dataclass(frozen=True, slots=True)

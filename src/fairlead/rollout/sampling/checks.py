@@ -114,9 +114,10 @@ def check_flash(example: SlotCache) -> None:
         )
         query = torch.randn(cache.num_slots, 2 * num_heads, 1, size, generator=generator).to(states)
 
+        keys, values = cache.get_layer(0)
         indices = torch.tensor(FLASH_INDICES, device=states.device)
         flash = FlashStep(cache, indices, FLASH_CAPACITY)
         masked = MaskedStep(cache, indices, [Band(0, cache.num_slots, 0, FLASH_CAPACITY)])
         for window in (None, FLASH_WINDOW):
-            arguments = (query, *cache.layers[0], 2 * size**-0.5, window)
+            arguments = (query, keys, values, 2 * size**-0.5, window)
             Expected.of(partial(masked.attend, *arguments), is_half=True).require(flash.attend(*arguments))

@@ -276,6 +276,7 @@ class SlotDecoder:
     def _read_prompts(self, prompts: Sequence[tuple[int, ...]], owners: Tensor, cache: SlotCache) -> Tensor:
         """Write prompt ``owners[i]`` to slot i of ``cache``, and return each prompt's last hidden state."""
         models = self._models
+        inputs: dict[str, Any]
         if self._uses_flash or (not self._is_padded and devices.is_cpu(self.device)):
             # One row without padding, in which a shared prefix is computed once.
             trees = [Tree(prompt, ()) for prompt in prompts]
