@@ -21,7 +21,6 @@ from fairlead.models.fast.layer_stack import copy_layer
 from fairlead.models.fast.projections import get_base, is_4bit, list_projections
 from fairlead.models.fast.recurrent import is_mixer
 from fairlead.models.generic import run_model
-from fairlead.models.lora.targets import find_decoder_layers
 from fairlead.models.precision import get_compute_dtype
 from fairlead.models.roles import Models
 from fairlead.ops.compilation import compile_function, create_handle, mark_varying, resolve_handle
@@ -43,7 +42,7 @@ class GroupPlan(NamedTuple):
 
 def plan_groups(models: Models, network: Any) -> dict[nn.Module, tuple[GroupPlan, ...]]:
     """Return the groups of each decoder layer, as a plain pass over one token shows them."""
-    layers = list(network.get_submodule(find_decoder_layers(network)[0]).children())
+    layers = _list_layers(network.get_decoder())
     calls: dict[nn.Module, tuple[Tensor, torch.dtype, torch.dtype]] = {}
 
     def record(module: nn.Module, args: tuple[Tensor, ...], output: Tensor) -> None:
@@ -65,6 +64,13 @@ def plan_groups(models: Models, network: Any) -> dict[nn.Module, tuple[GroupPlan
         return (GroupPlan(tuple(names), *key[-2:]) for key, names in by_input.items())
 
     return {layer: tuple(list_groups(layer)) for layer in layers}
+
+
+def _list_layers(module: nn.Module) -> list[nn.Module]:
+    """Return the members of the outermost module lists. A few families have several, or repeat their layers."""
+    if isinstance(module, nn.ModuleList):
+        return [layer for layer in module if list_projections(layer, linears.is_supported)]
+    return [layer for child in module.children() for layer in _list_layers(child)]
 
 
 def select_kinds(plans: Mapping[nn.Module, tuple[GroupPlan, ...]]) -> dict[nn.Module, tuple[GroupPlan, ...]]:
