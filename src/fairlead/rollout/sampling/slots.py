@@ -91,7 +91,7 @@ class SlotCache:
         """Copy the first ``length`` tokens of some ``slots`` of ``source``, which may be this cache."""
         self.clear_up_to(length)
         for layer, states in self.layers.items():
-            states[:, targets, :, :length] = source.layers[layer][..., :length, :].index_select(1, slots)
+            states[:, targets, :, :length] = source.layers[layer][:, slots, :, :length]
         for target, states in zip(_list_states(self.recurrent), _list_states(source.recurrent), strict=True):
             target[targets] = states[slots]
 
