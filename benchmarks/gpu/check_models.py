@@ -18,7 +18,7 @@ from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.loading.load import load_base
-from fairlead.models.lora.adapters import StartAdapter
+from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens

@@ -15,7 +15,8 @@ from fairlead.data.pack import split_by_response, token_batch
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.backend import Backend
 from fairlead.models.loading.load import Base, prepare
-from fairlead.models.lora.adapters import StartAdapter, find_target_modules
+from fairlead.models.lora.adapters import find_target_modules
+from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from tests.models.bases import load, save_and_load_base

@@ -17,8 +17,8 @@ from fairlead.errors import ConfigError, ModelError, Terminated
 from fairlead.models import patches
 from fairlead.models.fast import experts
 from fairlead.models.loading.load import load_base, load_tokenizer
-from fairlead.models.lora.adapters import read_adapter_settings
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
+from fairlead.models.lora.saved import read_adapter_settings
 from fairlead.models.lora.targets import find_target_parameters
 from fairlead.models.patches import Patch
 from fairlead.models.roles import Models

@@ -24,7 +24,7 @@ from fairlead.data.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ModelError
 from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
-from fairlead.models.lora.adapters import StartAdapter
+from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights
 from fairlead.models.saving.save import save_model

@@ -14,7 +14,7 @@ from fairlead.config import AdapterSection
 from fairlead.data.pack import split_by_response, token_batch
 from fairlead.models.heads import RewardHeads
 from fairlead.models.loading.load import load_causal, load_tokenizer, read_meta
-from fairlead.models.lora.adapters import StartAdapter
+from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
 from fairlead.models.saving.files import finish_files

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from fairlead.apps.cli.verbs import app
 
 HERE = Path(__file__).parent
-RELEASES = ("22ddf60", "64bf5cb", "5a49e98", "7b97f86", "2a63dc1", "f1f64bb", "b662426")
+RELEASES = ("22ddf60", "64bf5cb", "5a49e98", "7b97f86", "2a63dc1", "f1f64bb", "b662426", "d1458a4")
 
 DATA = {"data.template": "question-answer", "data.max_length": 128, "data.eval_fraction": 0.1, "train.num_samples": 0}
 _STOPPED = DATA | {"model.path": "runs/sft", "model.adapter.rank": 4, "model.adapter.alpha": 8}

@@ -83,7 +83,7 @@ def assert_released_losses(release, name, run):
         assert {step: logged[step] for step in expected} == pytest.approx(expected, rel=1e-3, abs=1e-5)
 
 
-@pytest.mark.sample("22ddf60-ppo", "64bf5cb-raft", "5a49e98-ppo", "7b97f86-dpo", "f1f64bb-ppo", "b662426-ppo")
+@pytest.mark.sample("22ddf60-ppo", "64bf5cb-raft", "5a49e98-ppo", "7b97f86-dpo", "f1f64bb-ppo", "d1458a4-ppo")
 @pytest.mark.parametrize("name", ["dpo", "ppo", "raft", "pretrain"])
 def test_a_stopped_run_resumes_from_its_own_state_with_at_most_one_notice(release, name, loaded):
     run = Path(f"runs/{name}-stopped")
@@ -97,7 +97,7 @@ def test_a_stopped_run_resumes_from_its_own_state_with_at_most_one_notice(releas
     assert loaded[0] == checkpoint
     assert_released_losses(release, name, run)
     notices = read_notices(run)
-    if name == "pretrain" or release in ("22ddf60", "64bf5cb", "b662426"):
+    if name == "pretrain" or release in ("22ddf60", "64bf5cb", "b662426", "d1458a4"):
         assert notices == []
     else:
         removed = ["kl_steering", *(REMOVED[name] if release in WITH_PRESETS else ())]
@@ -131,7 +131,7 @@ def test_a_stopped_run_can_be_forked_without_being_changed(release, name, loaded
 
 
 @pytest.mark.whole_runs
-@pytest.mark.parametrize("release", ["f1f64bb", "b662426"], indirect=True)
+@pytest.mark.parametrize("release", ["f1f64bb", "b662426", "d1458a4"], indirect=True)
 @pytest.mark.sample("command-b662426", "resume-f1f64bb")
 @pytest.mark.parametrize("command", [ALIGN_BY_DEFAULT, "resume runs/align-stopped"], ids=["command", "resume"])
 def test_align_continues_its_stored_plan_without_training_a_finished_stage(release, command, loaded):

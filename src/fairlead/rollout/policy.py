@@ -17,7 +17,7 @@ from fairlead.models.loading.folders import is_adapter, resolve_folder
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.loading.load import load_base, load_recipe_tokenizer, read_meta
 from fairlead.models.loading.reward_start import count_labels
-from fairlead.models.lora.adapters import read_adapter_settings
+from fairlead.models.lora.saved import has_base_weights, read_adapter_settings
 from fairlead.models.precision import choose_autocast_dtype, choose_dtype
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import SAMPLING
@@ -69,7 +69,7 @@ def load_policy(
     # Merging is faster, but it is exact only in float32.
     if folder and is_adapter(folder) and (section.quantize or choose_dtype(section, device, frozen=True).itemsize < 4):
         with suppress(ModelError):  # peft merges the kinds of adapter that Fairlead does not train.
-            adapter = read_adapter_settings(folder)
+            adapter = None if has_base_weights(folder) and not section.quantize else read_adapter_settings(folder)
     is_fully_trained = section.adapter is None and folder is not None and (folder.parent / "recipe.yaml").is_file()
     section = section.model_copy(update={"path": path, "adapter": adapter})
     base = load_base(

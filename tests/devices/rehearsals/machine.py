@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_map_only
 from fairlead.config import ModelSection
 from fairlead.images.processor import GPU_SIZE
 from fairlead.models.lora import adapters
-from fairlead.models.lora.adapters import read_adapter_score, read_adapter_settings
+from fairlead.models.lora.saved import read_adapter_score, read_adapter_settings
 from fairlead.run.memory import meta, plan, sizes
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.run.memory.other_models import count_weight_bytes

@@ -34,8 +34,8 @@ from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.models.loading.shared_weights import share_weights
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.models.loading.tokenizer import add_tokens, load_tokenizer
-from fairlead.models.lora.adapters import StartAdapter, is_for_text_model
 from fairlead.models.lora.rounding import merge_saved_adapter
+from fairlead.models.lora.saved import StartAdapter, is_for_text_model, warn_if_untrained
 from fairlead.models.lora.targets import get_embeddings
 from fairlead.models.precision import choose_dtype, tries_float16
 from fairlead.ops.sampling import stream_key
@@ -139,6 +139,8 @@ def load_base(
         return prepare_model(build(section.scratch, tokenizer, seed, dtype), tokenizer, None, device)
     warn_if_unusable(section.path or "")
     chain = list_chain(_resolve_origin(section)[0])
+    if len(chain) > 1:
+        warn_if_untrained(Path(chain[0]))
     start = find_start_adapter(section)
     origin = chain[0 if start is None else 1]
     config = read_config(chain[-1])

@@ -16,8 +16,8 @@ from fairlead.models.loading.folders import is_adapter, list_chain
 from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.loading.weights_hash import find_weights_folder
-from fairlead.models.lora.adapters import read_adapter_score, read_adapter_weights
 from fairlead.models.lora.rounding import merge_saved_adapter
+from fairlead.models.lora.saved import read_adapter_score, read_adapter_weights
 from fairlead.utils.messages import WarningText
 
 OUTPUT_LAYERS = ("score.weight", "classifier.weight", "classifier.out_proj.weight")

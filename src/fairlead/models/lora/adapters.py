@@ -1,4 +1,4 @@
-"""Adds, switches, loads and saves LoRA adapters through peft. Several adapters can share one base model.
+"""Adds, switches and saves LoRA adapters through peft. Several adapters can share one base model.
 
 Fairlead, not peft, decides which parameters are trainable.
 """
@@ -6,10 +6,9 @@ Fairlead, not peft, decides which parameters are trainable.
 from __future__ import annotations
 
 import copy
-import json
 import types
 import warnings
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -21,14 +20,12 @@ from fairlead.config import AdapterSection
 from fairlead.errors import ModelError
 from fairlead.models.architecture import (
     count_fused_expert_parameters,
-    get_language_model_class,
-    get_text_prefix,
     is_encoder,
     list_classifier_modules,
 )
 from fairlead.models.fast import dora, lora_layers
-from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
+from fairlead.models.lora.saved import SCORE, StartAdapter, is_base_weight, list_adapted_modules, read_adapter_weights
 from fairlead.models.lora.targets import (
     FUSED_PROJECTION,
     build_fused_patterns,
@@ -37,45 +34,9 @@ from fairlead.models.lora.targets import (
     find_target_modules,
     find_target_parameters,
     get_embeddings,
-    has_fused_patterns,
     is_tied,
-    split_fused_name,
 )
 from fairlead.utils import devices
-
-SCORE = "base_model.model.score.weight"
-"""The key under which peft saves the head of a sequence classifier in an adapter file."""
-UNSUPPORTED_OPTIONS = (
-    "rank_pattern",
-    "alpha_pattern",
-    "layer_replication",
-    "trainable_token_indices",
-    "lora_bias",
-    "use_qalora",
-    "use_bdlora",
-    "alora_invocation_tokens",
-    "arrow_config",
-)
-
-
-@dataclass(frozen=True, slots=True)
-class StartAdapter:
-    """A saved adapter, which is either used frozen or used to initialise another one."""
-
-    path: Path
-    sha256: str
-    settings: AdapterSection
-    """Its settings. The targets are the full module names that occur in the file."""
-    is_passed: bool = False
-    """Whether it belongs to a model that was passed in Python. ``path`` is then temporary."""
-
-    def describe(self) -> str:
-        return "of the given model" if self.is_passed else str(self.path)
-
-    @classmethod
-    def read(cls, folder: Path) -> StartAdapter:
-        """Describe a saved adapter. Raises ModelError if it is of a type that cannot be continued."""
-        return cls(folder, weights_sha256(folder) or "", read_adapter_settings(folder))
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +79,7 @@ def add_adapters(
     wrapped.requires_grad_(False)
     for name, adapter in wanted.items():
         embedding, head = (getattr(module, "modules_to_save", {}) for module in get_embeddings(model))
-        if has_tied_head and name in head:
+        if has_tied_head and name in head and not _saved_head_differs(model, adapter.start):
             head[name].weight = embedding[name].weight
         for parameter in get_adapter_parameters(wrapped, name).values():
             parameter.data = parameter.data.to(dtype)
@@ -136,6 +97,16 @@ def add_adapters(
         if hasattr(module, "lora_A"):
             module._cast_input_dtype = types.MethodType(_cast_input, module)
     return wrapped
+
+
+def _saved_head_differs(model: Any, start: StartAdapter | None) -> bool:
+    """Return whether a saved adapter has trained the embeddings and the tied head apart, which is peft's default."""
+    if start is None or start.is_passed:
+        return False
+    weights = read_adapter_weights(start.path)
+    names = [name for name, module in model.named_modules() if module in get_embeddings(model)]
+    embedding, head = (weights.get(f"base_model.model.{name}.weight") for name in names)
+    return embedding is None or head is None or not torch.equal(embedding, head)
 
 
 def _cast_input(layer: Any, states: Tensor, dtype: torch.dtype) -> Tensor:
@@ -230,137 +201,6 @@ def remove_adapters(wrapped: Any) -> Any:
 # --- saved adapters ---
 
 
-def require_plain_lora(model: Any) -> None:
-    """Raise ModelError unless a model has one adapter from peft, which `AdapterSection` can describe."""
-    for each in model.peft_config.values():
-        if each.is_prompt_learning:
-            raise ModelError(f"the model has a {type(each).__name__}, which is not supported", hint="use a LoraConfig")
-    if not hasattr(model, "unload"):  # An adapter from transformers' `add_adapter` cannot be removed completely.
-        raise ModelError(
-            "the model has an adapter from transformers' add_adapter, which is not supported",
-            hint="pass the model without it and set model.adapter, or use peft.get_peft_model",
-        )
-    if len(model.peft_config) > 1:
-        raise ModelError(
-            f"the model has several adapters: {', '.join(model.peft_config)}",
-            hint="remove the others with delete_adapter; Fairlead creates the reference itself",
-        )
-    config = model.active_peft_config.to_dict()
-    unsupported = _list_unsupported(config)
-    if config.get("init_lora_weights", True) not in (True, False, "gaussian"):  # The others change the base weights.
-        unsupported.append(f"init_lora_weights={config['init_lora_weights']}")
-    if unsupported:
-        raise ModelError(
-            f"the model's adapter uses {', '.join(unsupported)}, which is not supported",
-            hint="use a LoraConfig without that; modules_to_save trains whole modules, such as the embeddings",
-        )
-
-
-def _list_unsupported(config: Mapping[str, Any]) -> list[str]:
-    """Return the options of a peft configuration that `AdapterSection` cannot express."""
-    if config.get("peft_type") != "LORA":
-        return [str(config.get("peft_type"))]
-    unsupported = [key for key in config if config[key] and key in UNSUPPORTED_OPTIONS]
-    if has_fused_patterns(config):
-        unsupported = [key for key in unsupported if key not in ("rank_pattern", "alpha_pattern")]
-    unsupported += ["bias"] if config.get("bias", "none") != "none" else []
-    unsupported += ["use_rslora with use_dora"] if config.get("use_rslora") and config.get("use_dora") else []
-    return unsupported
-
-
-def read_adapter_settings(folder: Path) -> AdapterSection:
-    """Return the settings of an adapter saved by Fairlead or peft, with the targets that occur in its file."""
-    config = json.loads((folder / "adapter_config.json").read_text("utf-8"))
-    if unsupported := _list_unsupported(config):
-        raise ModelError(
-            f"cannot continue the adapter {folder}, which uses {', '.join(unsupported)}",
-            hint=f"merge it into its base model first: fairlead merge {folder} --out DIR",
-        )
-    parameters = tuple(sorted(config.get("target_parameters") or ()))
-    names = _list_adapted_modules(read_adapter_weights(folder), parameters)
-    if has_fused_patterns(config):
-        names |= {part for name in parameters if name.endswith(FUSED_PROJECTION) for part in split_fused_name(name)}
-        parameters = tuple(name for name in parameters if not name.endswith(FUSED_PROJECTION))
-    # peft lists these heads whether or not the model has them.
-    heads = {"score", "classifier", "pre_classifier"} if config.get("task_type") == "SEQ_CLS" else set[str]()
-    if config.get("use_dora"):
-        method = "dora"
-    elif config.get("use_rslora"):
-        method = "rslora"
-    else:
-        method = "lora"
-    return AdapterSection(
-        method=method,
-        rank=config["r"],
-        alpha=config["lora_alpha"],
-        dropout=config.get("lora_dropout", 0.0),
-        target_modules=tuple(sorted(names)),
-        target_parameters=parameters,
-        modules_to_save=tuple(name for name in config.get("modules_to_save") or () if name not in heads),
-    )
-
-
-def _list_adapted_modules(keys: Iterable[str], parameters: Collection[str]) -> set[str]:
-    """Return the full names of the modules in an adapter file, without those that wrap one of ``parameters``."""
-    names = {key.split(".lora_")[0].removeprefix("base_model.model.") for key in keys if ".lora_" in key}
-    return {name for name in names if not any(_owns(name, parameter) for parameter in parameters)}
-
-
-def _owns(module: str, parameter: str) -> bool:
-    """Return whether a module in an adapter file wraps one of the `target_parameters`. peft nests such wrappers."""
-    owner = parameter.rpartition(".")[0] or "experts"
-    return f".{module}".replace(".base_layer", "").endswith(f".{owner}")
-
-
-@hide_bitsandbytes()
-def read_adapter_weights(folder: Path) -> dict[str, Tensor]:
-    from peft.utils.save_and_load import load_peft_weights
-
-    try:
-        return cast(dict[str, Tensor], load_peft_weights(str(folder), device="cpu"))
-    except (OSError, ValueError) as error:
-        raise ModelError(
-            f"cannot read the adapter weights in {folder}: {error}", hint="download or save the adapter again"
-        ) from error
-
-
-def load_saved_adapter(model: Any, folder: str | Path) -> Any:
-    """Return `PeftModel.from_pretrained`, without adapters on experts for which the file has no weights.
-
-    peft shortens `target_modules` to names such as `up_proj`. When it loads them again, it takes the name of a shared
-    expert's layer for that of the fused experts too.
-    """
-    from peft import LoraConfig, PeftConfig, PeftModel
-
-    config = PeftConfig.from_pretrained(str(folder))
-    if isinstance(config, LoraConfig) and count_fused_expert_parameters(model):
-        names = _list_adapted_modules(read_adapter_weights(Path(folder)), config.target_parameters or ())
-        # A file from transformers 4 has a module for each expert, which peft must convert.
-        if names <= dict(model.named_modules()).keys():
-            config.target_modules = sorted(names)
-
-    # By default, peft reads the file onto an accelerator, even if the model is on another device.
-    with hide_spurious_warnings():
-        return PeftModel.from_pretrained(model, folder, config=config, torch_device="cpu")
-
-
-def is_for_text_model(folder: Path, config: Any) -> bool:
-    """Return whether an adapter of a multimodal checkpoint was trained on the text model without its wrapper."""
-    if get_language_model_class(config) is get_language_model_class(config, text_only=True):
-        return False
-    with torch.device("meta"):
-        prefix = get_text_prefix(get_language_model_class(config).from_config(config))
-    return not any(key.startswith(f"base_model.model.{prefix}") for key in read_adapter_weights(folder))
-
-
-def read_adapter_score(folder: Path) -> Tensor:
-    """Return the score head [K, H] of a reward adapter. Raises ModelError if it has none."""
-    score = read_adapter_weights(folder).get(SCORE)
-    if score is None:
-        raise ModelError(f"{folder} is missing its score head", hint="use a run of `fairlead train reward`")
-    return score
-
-
 def save_adapter(wrapped: Any, name: str, folder: Path, *, score: Tensor | None = None) -> None:
     """Save one adapter in peft's format.
 
@@ -378,7 +218,7 @@ def save_adapter(wrapped: Any, name: str, folder: Path, *, score: Tensor | None 
     config.revision = config.revision or getattr(wrapped.get_base_model().config, "_commit_hash", None)
     weights = _get_state_dict(wrapped, name)
     if count_fused_expert_parameters(wrapped.get_base_model()):  # `load_saved_adapter` explains the full names.
-        config.target_modules = sorted(_list_adapted_modules(weights, config.target_parameters or ()))
+        config.target_modules = sorted(list_adapted_modules(weights, config.target_parameters or ()))
     embedding, head = (getattr(module, "modules_to_save", {}) for module in get_embeddings(wrapped.get_base_model()))
     config.ensure_weight_tying = name in embedding and name in head and embedding[name].weight is head[name].weight
     if score is not None:
@@ -404,10 +244,14 @@ def _load_weights(wrapped: Any, name: str, start: StartAdapter) -> None:
     current = _get_state_dict(wrapped, name)
     saved = read_adapter_weights(start.path)
     saved.pop(SCORE, None)
-    if start.is_passed:  # Modules that are unfrozen, or tied to a saved one, begin with the weights of the base.
-        saved = {
-            key: value.clone() for key, value in current.items() if ".lora_" not in key and key not in saved
-        } | saved
+    modules_to_save = wrapped.peft_config[name].modules_to_save or ()
+    for key in [key for key in saved if key not in current and is_base_weight(key, modules_to_save)]:
+        _require_unchanged(wrapped, key, saved.pop(key), start)
+
+    # Modules that are unfrozen, or tied to a saved one, begin with the weights of the base.
+    tied = [path for path, module in wrapped.named_modules() if module in get_embeddings(wrapped.get_base_model())]
+    unsaved = [key for key in current if ".lora_" not in key and key not in saved]
+    saved |= {key: current[key].clone() for key in unsaved if start.is_passed or key.rpartition(".")[0] in tied}
     shapes, expected = ({key: tuple(value.shape) for key, value in state.items()} for state in (saved, current))
     if shapes != expected:
         mismatched = sorted(key for key in shapes | expected if shapes.get(key) != expected.get(key))
@@ -426,3 +270,16 @@ def _load_weights(wrapped: Any, name: str, start: StartAdapter) -> None:
             "the adapter of the given model has different embeddings and output head, but the model ties them",
             hint="load the base model with tie_word_embeddings=False, or merge the adapter first",
         )
+
+
+def _require_unchanged(wrapped: Any, key: str, saved: Tensor, start: StartAdapter) -> None:
+    """A run saves only its adapter, so it cannot start from other weights of the base model than that model's own."""
+    own = dict(wrapped.named_parameters(remove_duplicate=False)).get(key)
+    if own is not None and own.shape == saved.shape:
+        dtype = min(own.dtype, saved.dtype, key=lambda each: each.itemsize)
+        if own.is_meta or torch.equal(own.detach().cpu().to(dtype), saved.to(dtype)):
+            return
+    raise ModelError(
+        f"cannot continue the adapter {start.path}, which replaces {key.removeprefix('base_model.model.')} of its base",
+        hint=f"merge it into its base model first: fairlead merge {start.path} --out DIR",
+    )

@@ -16,7 +16,8 @@ from torch import nn
 from fairlead.config import AdapterSection
 from fairlead.errors import ModelError
 from fairlead.models.architecture import is_multimodal, list_classifier_modules, list_other_modalities
-from fairlead.models.lora.adapters import StartAdapter, get_adapter_parameters, require_plain_lora, save_adapter
+from fairlead.models.lora.adapters import get_adapter_parameters, save_adapter
+from fairlead.models.lora.saved import StartAdapter, require_plain_lora
 
 SCORE_WEIGHT = "score.weight"
 """The head of a decoder's sequence classifier."""

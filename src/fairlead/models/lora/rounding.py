@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from fairlead.models.lora.adapters import load_saved_adapter
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
+from fairlead.models.lora.saved import load_saved_adapter
+from fairlead.models.lora.targets import get_embeddings, is_tied
 from fairlead.ops.rounding import DROPPED_BITS, stochastic_round
 
 
@@ -33,7 +34,13 @@ def merge_saved_adapter(model: Any, folder: str | Path) -> Any:
 
 @torch.no_grad()
 def merge_and_unload(model: Any) -> Any:
-    """Merge the adapters like peft's method of the same name, but round 16-bit weights stochastically."""
+    """Merge the adapters like peft's method of the same name, but keep a tied head apart, and round stochastically."""
+    base = model.get_base_model()
+    embedding, head = get_embeddings(base)
+    if is_tied(base) and any(hasattr(module, "base_layer") for module in (embedding, head)):
+        layer = getattr(head, "base_layer", head)  # The adapter of one would otherwise change the other too.
+        layer.weight = nn.Parameter(layer.weight.clone(), layer.weight.requires_grad)
+
     for name, module in model.named_modules():
         weight = getattr(getattr(module, "base_layer", None), "weight", None)
         if hasattr(module, "get_param"):  # It adapts one of the `target_parameters`.
@@ -45,4 +52,8 @@ def merge_and_unload(model: Any) -> Any:
             weight.data = round_weights(weight.data, dtype, name)
     with hide_spurious_warnings():
         warnings.filterwarnings("ignore", "All adapters are already merged")
-        return model.merge_and_unload()
+        merged = model.merge_and_unload()
+
+    if head is not None and not is_tied(merged):  # Otherwise, saving would drop the head.
+        merged.config.tie_word_embeddings = merged.config.get_text_config().tie_word_embeddings = False
+    return merged

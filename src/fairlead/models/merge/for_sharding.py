@@ -18,7 +18,7 @@ from fairlead.models.fast.fast_paths import FastPaths, MismatchError, find_failu
 from fairlead.models.loading.mapped import read_mapped
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.models.loading.tokenizer import load_tokenizer
-from fairlead.models.lora.adapters import load_saved_adapter
+from fairlead.models.lora.saved import load_saved_adapter
 from fairlead.models.merge.run import write_model
 from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.tensors import Tensors

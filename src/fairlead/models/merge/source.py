@@ -17,6 +17,7 @@ from fairlead.models.loading.folders import resolve_folder
 from fairlead.models.loading.location import locate_base, read_meta
 from fairlead.models.loading.quantize import require_known_format
 from fairlead.models.loading.weights_hash import find_weights_folder, weights_sha256
+from fairlead.models.lora.saved import warn_if_untrained
 from fairlead.models.merge.deltas import Delta
 from fairlead.models.merge.verify import Quantisation
 from fairlead.results.tracking.upgrade import rename_settings
@@ -50,6 +51,7 @@ class MergeSource:
         chain = list[Delta]()
         while (current / "adapter_config.json").is_file():
             delta = Delta.read(current)
+            warn_if_untrained(current)
             chain.insert(0, delta)
             name = locate_base(current)
             if not name:

@@ -22,8 +22,9 @@ from torch.nn.utils.rnn import pad_sequence
 from fairlead.config import QuantizeSection
 from fairlead.models.architecture import count_usable_positions, is_encoder
 from fairlead.models.loading.pretrained import read_config, read_model
-from fairlead.models.lora.adapters import is_for_text_model, load_saved_adapter
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
+from fairlead.models.lora.rounding import merge_and_unload
+from fairlead.models.lora.saved import is_for_text_model, load_saved_adapter
 from fairlead.models.merge.deltas import Delta
 
 MAX_TO_MEAN_RATIO = 32
@@ -143,7 +144,7 @@ def load_with_adapters(
         for delta in deltas:
             model = load_saved_adapter(model, delta.folder)
             if delta is not deltas[-1]:
-                model = model.merge_and_unload()
+                model = merge_and_unload(model)
     return model.eval()
 
 

@@ -10,7 +10,7 @@ import torch
 
 from fairlead.errors import ModelError
 from fairlead.models.loading.pretrained import read_config
-from fairlead.models.lora.rounding import round_weights
+from fairlead.models.lora.rounding import merge_and_unload, round_weights
 from fairlead.models.merge.layout import set_labels
 from fairlead.models.merge.source import MergeSource
 from fairlead.models.merge.verify import Quantisation, load_with_adapters
@@ -35,7 +35,7 @@ def write_with_peft(
     )
     if source.deltas:
         _require_loaded(model, source)
-        model = model.merge_and_unload()
+        model = merge_and_unload(model)
     for name, parameter in model.named_parameters():
         if parameter.is_floating_point():
             parameter.data = round_weights(parameter.data.float(), dtype, name)

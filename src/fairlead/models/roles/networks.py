@@ -20,7 +20,8 @@ from fairlead.models.heads import RewardHeads, ScalarHead
 from fairlead.models.loading.load import Base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
 from fairlead.models.loading.quantize import multiplies_in_float32
-from fairlead.models.lora.adapters import StartAdapter, activate, get_adapter_parameters
+from fairlead.models.lora.adapters import activate, get_adapter_parameters
+from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.lora.targets import exclude_expert_names, find_target_parameters
 from fairlead.models.offload import collect_weight_shapes
 from fairlead.models.patches import Patch

@@ -24,15 +24,8 @@ from fairlead.models.heads import RewardHeads, ScalarHead, get_hidden_size
 from fairlead.models.loading.load import Base, load_tokenizer, read_meta
 from fairlead.models.loading.pretrained import read_model
 from fairlead.models.loading.quantize import choose_compute_dtype
-from fairlead.models.lora.adapters import (
-    Adapter,
-    StartAdapter,
-    add_adapters,
-    find_modules_to_save,
-    find_target_modules,
-    is_tied,
-    read_adapter_score,
-)
+from fairlead.models.lora.adapters import Adapter, add_adapters, find_modules_to_save, find_target_modules, is_tied
+from fairlead.models.lora.saved import StartAdapter, read_adapter_score
 from fairlead.models.lora.targets import find_decoder_layers, find_target_parameters
 from fairlead.types import ReferenceUse
 from fairlead.utils import devices

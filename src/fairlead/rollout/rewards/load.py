@@ -14,7 +14,7 @@ from fairlead.errors import ConfigError
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.models.loading.load import find_base, resolve_folder
 from fairlead.models.loading.weights_hash import weights_sha256
-from fairlead.models.lora.adapters import StartAdapter
+from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards.calls import load_function
 from fairlead.rollout.rewards.classifier import LabelReward

@@ -36,7 +36,7 @@ from fairlead.models.loading.load import load_base, load_tokenizer, read_meta, r
 from fairlead.models.loading.location import was_trained_on_reasoning
 from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.loading.reward_start import count_labels, limit_encoder_length, load_encoder
-from fairlead.models.lora.adapters import read_adapter_score, read_adapter_settings
+from fairlead.models.lora.saved import read_adapter_score, read_adapter_settings
 from fairlead.models.precision import has_fast_bf16
 from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import Models

@@ -15,7 +15,7 @@ from fairlead.models.loading.load import (
     Base,
     resolve_folder,
 )
-from fairlead.models.lora.adapters import StartAdapter
+from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.precision import choose_autocast_dtype
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights, ValueTrunk

@@ -153,7 +153,7 @@ def _read_adapter_settings(folder: Path) -> AdapterSection:
                 # The run added the output head because of an untrained end token.
                 return adapter.model_copy(update={"modules_to_save": tuple(saved["modules_to_save"])})
             return adapter
-    from fairlead.models.lora.adapters import read_adapter_settings
+    from fairlead.models.lora.saved import read_adapter_settings
 
     return read_adapter_settings(folder)
 
