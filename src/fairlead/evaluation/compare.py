@@ -29,7 +29,7 @@ from fairlead.evaluation.responses import (
     sample_responses,
     score_responses,
 )
-from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.results.diagnostics.statistics import Estimate
 from fairlead.results.diagnostics.strengths import estimate_strengths
 from fairlead.results.diagnostics.win_rates import (
@@ -230,8 +230,13 @@ def _load_or_sample(run: EvaluatedRun, plan: EvaluationPlan, folder: Path) -> li
     Scores are not saved, because a reward can change while its name stays the same.
     """
     prompts = [as_text(prompt.prompt) for prompt in plan.prompts]
-    weights = weights_sha256(run.directory.model if run.is_run else run.path)
-    identity = [run.path, weights, prompts, asdict(plan.sampling), plan.seed]
+    identity = [
+        run.path,
+        fingerprint_model(run.directory.model if run.is_run else run.path),
+        prompts,
+        asdict(plan.sampling),
+        plan.seed,
+    ]
     key = hashlib.sha256(json.dumps(identity, default=str).encode("utf-8", "surrogatepass")).hexdigest()[:16]
     path = folder / f"{run.name}-{key}.jsonl"
     if path.is_file():

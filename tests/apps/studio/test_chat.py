@@ -4,6 +4,7 @@ import threading
 
 import pytest
 from tests.apps.studio.owner import Owner
+from tests.census.models import save_checkpoint
 from tests.evaluation.conftest import runs as runs
 
 from fairlead.apps.studio import chat
@@ -35,6 +36,18 @@ def test_a_model_responds_and_an_error_keeps_the_question(owner):
     exchange = ask(owner, "Sugar?", name, model="policy", reward="rule:length")[1]
     assert isinstance(exchange["responses"][0]["score"], float)
     assert [turn["content"] for turn in exchange["messages"]] == ["Sugar?"]
+
+
+def test_a_model_that_is_replaced_under_its_name_is_loaded_again(owner, tmp_path):
+    def read_response(model):
+        return ask(owner, model=model)[1]["responses"][0]["text"]
+
+    replacement = save_checkpoint("llama", tmp_path / "replacement")
+    expected = read_response("replacement")
+    assert read_response("policy") != expected
+    (tmp_path / "policy").unlink()
+    (tmp_path / "policy").symlink_to(replacement)
+    assert read_response("policy") == expected
 
 
 def test_insufficient_memory_for_a_second_model_is_reported(owner, monkeypatch):

@@ -79,6 +79,14 @@ def test_repeating_an_export_writes_nothing_and_other_folders_are_not_overwritte
         export(other, "gguf", type="f32", out=folder.parent / "full")
 
 
+def test_a_repeated_export_has_the_corrected_template(folder):
+    export(folder, "gguf", type="f32")
+    template = folder / "chat_template.jinja"
+    template.write_text("Be brief. " + template.read_text())
+    reader = gguf.GGUFReader(export(folder, "gguf", type="f32")["file"])
+    assert reader.fields["tokenizer.chat_template"].contents() == template.read_text()
+
+
 def test_invalid_exports_raise_with_the_reason(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match=r"unknown export format --to onnx\nhint: use one of gguf, ollama"):
         export(folder, "onnx")
@@ -120,7 +128,7 @@ def test_the_python_api_accepts_the_cli_argument_names(folder: Path, tmp_path: P
     assert Path(fairlead.export(folder)["file"]) == Path("exports/tiny/tiny-F16.gguf")
 
 
-def test_a_file_whose_decoding_was_never_checked_is_written_again(folder: Path) -> None:
+def test_a_file_of_a_version_without_fingerprints_is_written_again(folder: Path) -> None:
     result = export(folder, "gguf", type="f32")
     del result["files"]["tiny-F32.gguf"]["verification"]["decoded_texts"]
     Path("exports/tiny/export.json").write_text(json.dumps(result))

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from fairlead.errors import FairleadError, ModelError
+from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.types import Message
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ class ChatWorker:
     def __init__(self, device: str = "auto") -> None:
         self._device = device
         self._sessions: dict[str, ChatSession] = {}
+        self._fingerprints: dict[str, str | None] = {}
+        """A run that is resumed or trained again has another model under the same name."""
         self._score: Callable[[ChatResponse], float] | None = None
         self._scored_by = ("", "")
         """The loaded reward and the model whose tokenizer it uses."""
@@ -102,7 +105,7 @@ class ChatWorker:
         request.emit(done)
 
     def _load(self, request: _Request) -> None:
-        """Load the requested models and reward. If a model is missing, all others are unloaded first."""
+        """Load the requested models and reward. If a model is missing or has changed, all are unloaded first."""
         from fairlead.inference.chat.session import ChatSession, load_scorer
         from fairlead.utils.devices import pick_device
 
@@ -110,7 +113,7 @@ class ChatWorker:
         device = pick_device(self._device)
         if not 1 <= len(request.models) <= 2:
             raise ModelError(f"cannot chat with {len(request.models)} models", hint="choose one or two")
-        if not set(models) <= set(self._sessions):
+        if not all(name in self._sessions and self._fingerprints[name] == _find_fingerprint(name) for name in models):
             self._unload()
             initially_free = _get_free_memory(device)
             for name in models:
@@ -122,6 +125,7 @@ class ChatWorker:
                         f"{(initially_free - free) / 1e9:.1f} GB: {free / 1e9:.1f} GB are free",
                         hint="chat with one model, or use `fairlead compare`, which loads one model at a time",
                     )
+                self._fingerprints[name] = _find_fingerprint(name)
                 session = ChatSession(name, device)
                 self._decoding.enter_context(session.ready())
                 self._sessions[name] = session
@@ -136,6 +140,14 @@ class ChatWorker:
         self._decoding.close()
         self._sessions.clear()
         self._score = None
+
+
+def _find_fingerprint(name: str) -> str | None:
+    """Return None for a name that is no model. Opening it gives the better message."""
+    try:
+        return fingerprint_model(name)
+    except ModelError:
+        return None
 
 
 def _get_free_memory(device: Any) -> int:

@@ -21,6 +21,7 @@ from fairlead.inference.export.llama_cpp import is_installed
 from fairlead.inference.export.ollama import build_modelfile
 from fairlead.inference.export.verify import verify
 from fairlead.models.architecture import is_multimodal
+from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.models.loading.pretrained import read_config
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.whole import find_policy, get_merged_folder
@@ -70,11 +71,14 @@ def export(
     ollama_text = (
         build_modelfile(folder, file.name) if to == "ollama" else None
     )  # It can fail, so nothing is written yet.
-    if not _is_up_to_date(file, manifest):
+    fingerprint = fingerprint_model(folder)
+    if not _is_up_to_date(file, manifest, fingerprint):
         with _use_partial_file(file) as temporary:
             _write_weights(folder, temporary, kind, about={"name": name})
             verification = verify(temporary, folder, kind) if is_installed() else None
-        manifest["files"][file.name] = {"type": kind, "sha256": file_sha256(file), "verification": verification}
+        entry = {"type": kind, "sha256": file_sha256(file), "fingerprint": fingerprint, "verification": verification}
+        manifest["files"][file.name] = entry
+
     _write_text(out / MANIFEST, json.dumps(manifest, indent=2) + "\n")
     if ollama_text is not None:
         _write_text(out / "Modelfile", ollama_text)
@@ -165,10 +169,10 @@ def _open_manifest(out: Path, identity: dict[str, Any]) -> dict[str, Any]:
     return manifest
 
 
-def _is_up_to_date(file: Path, manifest: Mapping[str, Any]) -> bool:
-    """Return whether the file is unchanged and passed all checks, including the comparison of decoded text."""
+def _is_up_to_date(file: Path, manifest: Mapping[str, Any], fingerprint: str) -> bool:
+    """Return whether neither the file nor its model has changed, and the file has passed its checks."""
     entry = manifest["files"].get(file.name) or {}
-    is_verified = "decoded_texts" in (entry.get("verification") or {})
+    is_verified = entry.get("verification") is not None and entry.get("fingerprint") == fingerprint
     return is_verified and file.is_file() and file_sha256(file) == entry["sha256"]
 
 

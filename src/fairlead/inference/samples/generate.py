@@ -26,10 +26,10 @@ from fairlead.evaluation.opening import open_finished_run
 from fairlead.images.locations import use_image_settings
 from fairlead.inference.samples.settings import Settings, parse_command_settings, require_jsonl
 from fairlead.models.architecture import get_max_positions
+from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.loading.load import load_recipe_tokenizer, resolve_folder
-from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.sampler import EpisodeSampler
@@ -280,7 +280,7 @@ def _hash_inputs(recipe: Recipe, prompts: Sequence[Prompt], chunk_size: int) -> 
     """Hash everything that the samples depend on, so that chunks saved with other settings are not reused."""
     folder = resolve_folder(str(recipe.model.path))
     content = {
-        "weights": None if folder is None else weights_sha256(folder),
+        "fingerprint": fingerprint_model(str(recipe.model.path)),
         "model": recipe.model.model_dump(mode="json", exclude={"path"} if folder else set()),
         "settings": recipe.settings.model_dump(mode="json", exclude={"reward"}),
         "data": recipe.data.model_dump(mode="json"),

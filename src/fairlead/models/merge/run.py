@@ -22,6 +22,7 @@ from fairlead import __version__
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.models.architecture import is_multimodal
 from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.models.loading.location import META, read_meta
 from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.loading.weights_hash import weights_sha256
@@ -314,6 +315,7 @@ def _describe_request(source: MergeSource, dtype: torch.dtype, into: Into) -> di
         "format_version": FORMAT_VERSION,
         "adapters": [{"path": str(d.folder), "sha256": weights_sha256(d.folder)} for d in source.deltas],
         "base": {"path": source.base_name, "sha256": weights_sha256(source.base)},
+        "fingerprint": fingerprint_model(source.folder),
         "quantised": None if quantised is None else dict(quantised.settings),
         "into": None if quantised is None else into,
         "dtype": str(dtype).removeprefix("torch."),
@@ -332,7 +334,8 @@ def _find_finished(out: Path, request: dict[str, Any]) -> dict[str, Any] | None:
         return None
     with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
         manifest: dict[str, Any] = json.loads((out / MANIFEST).read_text("utf-8"))
-        is_same_request = {name: manifest[name] for name in request} == request
+        stored = {"fingerprint": request["fingerprint"]} | manifest  # Merges up to version 0.6 have none.
+        is_same_request = {name: stored[name] for name in request} == request
         if is_same_request and all(file_sha256(out / name) == digest for name, digest in manifest["files"].items()):
             return manifest
     hint = f"choose another --out, or remove {out}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fairlead.errors import ModelError, RunError
-from fairlead.models.loading.weights_hash import weights_sha256
+from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.models.merge.run import merge
 from fairlead.models.merge.source import MergeSource
 from fairlead.results.diagnostics.outcome import warn_if_unusable
@@ -22,14 +22,13 @@ def find_policy(run: str) -> MergeSource:
 
 
 def get_cached_location(source: MergeSource) -> Path:
-    key = "-".join((weights_sha256(path) or "")[:8] for path in (source.folder, source.base))
-    return get_cache_folder("merged") / key
+    return get_cache_folder("merged") / fingerprint_model(source.folder)[:16]
 
 
 def get_merged_folder(run: str) -> Path:
     """Return a folder with the full weights of a run, a model folder, a GGUF file or a Hub ID.
 
-    Merged adapters are cached under the hash of their weights. If another process is merging the same adapter, this
+    Merged adapters are cached under their fingerprint. If another process is merging the same adapter, this
     waits for it and uses its result.
 
     Raises:

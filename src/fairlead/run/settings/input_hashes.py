@@ -19,18 +19,12 @@ from typing import Any
 
 from fairlead.data.sources import find_workbook, list_data_files, read_source
 from fairlead.errors import RunError
+from fairlead.models.loading.fingerprint import hash_model_files
 from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.results.tracking.upgrade import matches_former_hash
 from fairlead.run.settings.code_hashes import hash_imported_files
-from fairlead.utils.files import combine_hashes, file_sha256, hash_once
+from fairlead.utils.files import combine_hashes, file_sha256
 
-MODEL_FILES = (
-    *("config.json", "*_config.json", "fairlead.json", "preferred.json"),
-    *("*.safetensors", "*.index.json", "pytorch_model*.bin", "adapter_model.bin"),
-    *("tokenizer*.json", "tekken.json", "*.model", "*.tiktoken", "vocab.*", "merges.txt"),
-    *("special_tokens_map.json", "added_tokens.json", "chat_template.*", "additional_chat_templates/*.jinja"),
-)
-"""The files that transformers, peft or Fairlead read from the folder of a model or a tokenizer."""
 MODEL_MARKERS = ("config.json", "adapter_config.json", "tokenizer_config.json")
 MAX_LISTED_FILES = 1000
 """Up to this many files of a folder are recorded one by one, so that a refusal can name the one that has changed."""
@@ -100,9 +94,7 @@ def _hash_files(path: Path) -> dict[str, str]:
     folder = find_model_folder(path)
     if folder is None:
         return {name: file_sha256(path / name) for name in list_data_files(path)}
-    files = {file for pattern in MODEL_FILES for file in folder.glob(pattern) if file.is_file()}
-    names = sorted(file.relative_to(folder).as_posix() for file in files if not file.name.startswith("."))
-    return {name: hash_once(folder / name) for name in names}
+    return hash_model_files(folder)
 
 
 def _hash_function(name: str) -> str | None:
