@@ -131,6 +131,7 @@ def test_the_python_api_accepts_the_cli_argument_names(folder: Path, tmp_path: P
 def test_a_file_of_a_version_without_fingerprints_is_written_again(folder: Path) -> None:
     result = export(folder, "gguf", type="f32")
     del result["files"]["tiny-F32.gguf"]["verification"]["decoded_texts"]
+    del result["files"]["tiny-F32.gguf"]["fingerprint"]
     Path("exports/tiny/export.json").write_text(json.dumps(result))
     assert export(folder, "gguf", type="f32")["files"]["tiny-F32.gguf"]["verification"]["decoded_texts"] == 13
 
