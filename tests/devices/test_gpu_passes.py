@@ -41,6 +41,15 @@ def base(tmp_path_factory):
     return save_checkpoint("llama", tmp_path_factory.mktemp("base"), num_key_value_heads=2, num_hidden_layers=2)
 
 
+@pytest.fixture
+def named_kernels():
+    """Let the profiler see the kernels that the compiler generates."""
+    from torch._inductor import config
+
+    with config.patch({"cpp.enable_kernel_profile": True}):
+        yield
+
+
 def read_metric(run, name):
     rows = map(json.loads, (run.path / "metrics.jsonl").read_bytes().splitlines())
     return [row[name] for row in rows if name in row]
@@ -138,12 +147,10 @@ def test_a_pass_that_fails_when_it_is_compiled_is_repeated_without(base, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_lora_step_of_30_layers_launches_at_most_2000_kernels(tmp_path, monkeypatch):
+def test_a_lora_step_of_30_layers_launches_at_most_2000_kernels(tmp_path, monkeypatch, named_kernels):
     """This counts library calls and generated kernels. A GPU divides the latter more finely."""
-    from torch._inductor import config
     from torch.profiler import profile
 
-    monkeypatch.setattr(config.cpp, "enable_kernel_profile", True)
     cuda_stand_ins.imitate_kernels(monkeypatch)
     base = save_checkpoint("llama", tmp_path / "base", num_hidden_layers=30, num_key_value_heads=2)
     profiler, num_graphs = profile(), []
@@ -164,11 +171,9 @@ def test_a_lora_step_of_30_layers_launches_at_most_2000_kernels(tmp_path, monkey
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_token_of_30_layers_launches_at_most_600_kernels_and_never_waits(tmp_path, monkeypatch):
-    from torch._inductor import config
+def test_a_token_of_30_layers_launches_at_most_600_kernels_and_never_waits(tmp_path, monkeypatch, named_kernels):
     from torch.profiler import profile
 
-    monkeypatch.setattr(config.cpp, "enable_kernel_profile", True)
     monkeypatch.setattr(Backend, "key_multiple", 128)
     cuda_stand_ins.imitate_kernels(monkeypatch)
     base = save_checkpoint("llama", tmp_path / "base", num_hidden_layers=30, num_key_value_heads=2)

@@ -75,6 +75,7 @@ def test_decoding_waits_for_the_device_only_when_it_reads_a_block_of_tokens(
     renderer = Renderer(build_tiny_tokenizer(), template="question-answer", max_length=200)
     for tokens in (TOKENS, 2 * TOKENS):
         policy = build_tiny_models(("policy",))
+        policy.fast_paths.notify = pytest.fail
         with FakeDevice():
             move_to_fake_device(policy)
             fixed_length = Sampling(tokens, min_new_tokens=tokens, **options)

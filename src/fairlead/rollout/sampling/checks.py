@@ -58,7 +58,7 @@ class DecoderProbe:
 
         def list_next_tokens() -> Tensor:
             places.extend((row, lengths[row] - 1) for row in decoder.items)
-            return ids[decoder.items, [lengths[row] for row in decoder.items]]
+            return torch.stack([ids[row, lengths[row]] for row in decoder.items])
 
         with probe_mode(self._network):
             (expected,), (bound,) = self.expected.values, self.expected.bounds

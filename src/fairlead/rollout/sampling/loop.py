@@ -259,7 +259,7 @@ class ContinuousBatch:
 
         is_controlled = any(row.controller for row in rows)
         recorded = [index for index, row in enumerate(rows) if row.records_candidates]
-        recorded_rows = slice(None) if len(recorded) == len(rows) else offsets.new_tensor(recorded).to(device)
+        recorded_rows = slice(None) if len(recorded) == len(rows) else torch.tensor(recorded, device=device)
 
         def sample(compute: Compute) -> Tensor:
             choice = first_choice.at(lengths, table[offsets + lengths])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -69,6 +71,8 @@ class BatchReader:
 
     def prompts(self) -> Tensor:
         logits = self._read(self._ids.contiguous())
+        for cache in self._cache.values() if self._models.multiplies_in else ():
+            _store_keys_as(cache, self._models.multiplies_in)
         if len(self._owner) > 1:  # Each distinct prompt has been computed once.
             self.keep(self._owner)
         return logits[self._owner]
@@ -108,6 +112,20 @@ class BatchReader:
         if "position_ids" in inputs:
             self._offsets = inputs["position_ids"].reshape(-1, *ids.shape)[0, :, -1:] - last_indices
         return inputs
+
+
+def _store_keys_as(cache: Any, dtype: torch.dtype | None) -> None:
+    """Under autocast, rotary embeddings widen the keys. Attention would then cast the whole cache for every token."""
+    from transformers import DynamicCache
+
+    if type(cache) is DynamicCache:
+        for layer in cache.layers:
+            if getattr(layer, "keys", None) is not None:
+                vars(layer).update({name: getattr(layer, name).to(dtype) for name in ("keys", "values")})
+        update = partial(DynamicCache.update, weakref.proxy(cache))  # A cycle would keep the cache in memory.
+        vars(cache)["update"] = lambda keys, values, *rest, **options: update(
+            keys.to(dtype), values.to(dtype), *rest, **options
+        )
 
 
 class RowReader:
