@@ -63,3 +63,9 @@ def test_a_run_that_cannot_fit_on_its_gpu_stops_before_loading_and_names_setting
     with pytest.raises(ConfigError, match=r"needs at least .* which has 95 MB\nhint: it fits with (optim|model)\."):
         fairlead.train("sft", settings, model=tmp_path / "model", data=rows.DEMONSTRATIONS)
     assert not list(tmp_path.glob("runs/*"))
+
+
+@pytest.mark.slow
+def test_sampling_is_planned_with_a_merged_copy_only_on_a_large_gpu():
+    small, large = (plan_cell("7B", "QLoRA", "grpo", machine).decoding.casts for machine in ("24 GB", "80 GB"))
+    assert small < 2e9 and 12e9 < large < 16e9
