@@ -217,10 +217,12 @@ class Decoding:
     @cached_property
     def _may_merge(self) -> bool:
         """The plan of a run includes the copy. Free memory decides only if another process has taken the device."""
+        models = self._models
         memory = self._kept.memory
-        free, total = devices.read_memory(self._models.device)
-        size = products.count_merged_bytes(self.network, self._models.backend, total)
-        return not (memory.is_short or self._models.shards.is_sharded) and 0 < size < free + memory.copied_bytes
+        if not models.backend.merges_for_decoding or models.shards.is_sharded or memory.is_short:
+            return False
+        free, total = devices.read_memory(models.device)
+        return 0 < products.count_merged_bytes(models, total) < free + memory.copied_bytes
 
     def _cast_weight(self, weight: Tensor) -> Tensor:
         dtype = self._models.backend.compute_dtype

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fairlead.models.backend import Backend
 from fairlead.models.fast import lora_layers
 from fairlead.models.fast.frozen_product import JoinedWeights, get_weight_shape
 from fairlead.models.fast.projections import get_base, is_4bit, is_quantised
 from fairlead.models.lora.targets import is_linear
+from fairlead.models.roles import Models
 from fairlead.ops.rounding import DROPPED_BITS, add_small_update
 from fairlead.rollout.sampling import linears
 from fairlead.rollout.sampling.linears import Matmul
@@ -29,13 +29,17 @@ MAX_MERGED_SHARE = 0.2
 """The share of the device's memory that the merged copy may take."""
 
 
-def count_merged_bytes(network: Any, backend: Backend, total_memory: int) -> int:
-    """Return the size of the network's merged copy, or 0 if it gets none."""
+def count_merged_bytes(models: Models, total_memory: int) -> int:
+    """Return the size of the merged copy on an accelerator, or 0 if the model gets none."""
+    if models.trainable and not models.is_peft:  # The optimizer needs the memory, and there is no adapter to merge.
+        return 0
+
+    network = models.causal
     head = network.get_output_embeddings()
     skipped = {part for name, part in network.named_modules() if "lora_" in name} | set(head.modules() if head else ())
     bases = {get_base(module) for module in network.modules() if is_linear(module) and module not in skipped}
-    size = backend.compute_dtype.itemsize * sum(torch.Size(get_weight_shape(base)).numel() for base in bases)
-    return size if backend.merges_for_decoding and size <= MAX_MERGED_SHARE * total_memory else 0
+    size = models.backend.compute_dtype.itemsize * sum(torch.Size(get_weight_shape(base)).numel() for base in bases)
+    return size if size <= MAX_MERGED_SHARE * total_memory else 0
 
 
 def build_matmul(members: Sequence[Any], dtype: torch.dtype, memory: StaticMemory, *, may_merge: bool) -> Matmul:

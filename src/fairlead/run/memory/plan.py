@@ -308,7 +308,7 @@ def _add_decoding(
         decoding = plan_decoding(recipe, sampling, models, texts, device, is_traced=False)
 
     if decoding.rows and not plan.gathered:
-        merged = count_merged_bytes(models.causal, replace(models.backend, device=device), plan.size)
+        merged = 0 if devices.is_cpu(device) else count_merged_bytes(models, plan.size)
         decoding = replace(decoding, casts=max(merged, count_autocast_bytes(models)))
     if plan.gathered:  # Gathered weights are not kept, and single layers are not prepacked.
         decoding = replace(decoding, copies=decoding.copies if plan.gathers_layers else 0, kept_copies=0)
