@@ -154,6 +154,21 @@ def test_float16_copies_are_made_once_and_only_of_weights_that_fit(architecture,
     assert len(copies) == 10  # Only the head has changed.
 
 
+@pytest.mark.skipif(not cpu.has_half_kernel(), reason="this build of torch has no FBGEMM")
+@pytest.mark.parametrize(("is_lasting", "num_copies"), [(True, 9), (False, 0)])
+def test_a_model_without_an_adapter_gets_float16_copies_for_a_chat(is_lasting, num_copies, monkeypatch):
+    monkeypatch.setattr(cpu, "MIN_HALF_ELEMENTS", 1)
+    base, copies, pack = build_tiny_base("llama"), [], cpu._pack_as_half
+    base.model.bfloat16().float()
+    monkeypatch.setattr(cpu, "_pack_as_half", lambda layers: copies.append(pack(layers)) or copies[-1])
+    models = Models(base, ("policy",), frozen=True)
+    sampler = NativeSampler(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=200))
+    with decoding(models, "policy", is_lasting=is_lasting) as prepared:
+        tokens = tuple(sampler.stream(prepared, PROMPTS[1], sampling=Sampling(8), key=(0,)))
+    assert tokens == sampler.generate(PROMPTS[1:2], sampling=Sampling(8), key=(0,))[0].response_ids
+    assert len(list(filter(None, copies))) == num_copies
+
+
 def test_a_network_that_is_too_large_to_copy_is_read_in_place(monkeypatch):
     monkeypatch.setattr(cpu, "MAX_BYTES", 1)
     models = build_lora_models("llama", rounded=True)

@@ -81,7 +81,7 @@ class ChatSession:
     def ready(self) -> Iterator[Self]:
         """Keep the weights in the layout for fast decoding while the context is active."""
         with self._decoding:
-            self._prepared = self._decoding.enter_context(decoding(self._models, "policy"))
+            self._prepared = self._decoding.enter_context(decoding(self._models, "policy", is_lasting=True))
             yield self
 
     def answer(self, given: Mapping[str, Any], longest: int, seed: int) -> Generator[ChatResponse]:
@@ -115,7 +115,7 @@ class ChatSession:
         if has_image_ids(ids) and self._models.images is None:  # The model may need another layout for images.
             self._decoding.close()
             self._models.prepare_images([ids])
-            self._prepared = self._decoding.enter_context(decoding(self._models, "policy"))
+            self._prepared = self._decoding.enter_context(decoding(self._models, "policy", is_lasting=True))
         longest = min(longest, self._context_length - len(ids))
         response = ChatResponse(prompt, ids)
         sampling = choose_sampling(self._models, given, longest)

@@ -98,7 +98,7 @@ class Scheduler:
     def run(self, on_ready: Callable[[], None] | None = None) -> None:
         """Sample until `stop` is called."""
         while not self._is_stopped:
-            with decoding(self._models, "policy") as prepared:
+            with decoding(self._models, "policy", is_lasting=True) as prepared:
                 self._measure_budget(prepared)
                 if on_ready is not None:
                     on_ready()

@@ -111,6 +111,7 @@ class RoleNetworks(nn.Module):
         self.roles = roles if reward is None else (*roles, "reward")
         self.tokenizer = base.tokenizer
         self.forest = base.forest
+        self.is_for_inference = frozen
         self.origin = base.origin
         self.fast_paths = base.fast_paths
         self.is_encoder = is_encoder(base.model.config)

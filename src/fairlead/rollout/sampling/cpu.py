@@ -1,6 +1,6 @@
 """The matmuls of decoding in float32 on a CPU, where few rows make them bound by reading the weights.
 
-Most checkpoints are published in 16 bits, so under LoRA their float32 weights fit float16 as they are. So do the codes
+Most checkpoints are published in 16 bits, so their float32 weights fit float16 until they are trained. So do the codes
 of 8-bit weights. FBGEMM reads such copies, and widens them inside the matmul. Other weights are merged with their
 adapters into a layout that suits few rows. The weights of a large network are read in place.
 """
@@ -52,11 +52,14 @@ class CpuMatmuls:
     def __init__(self) -> None:
         self._copies: dict[tuple[Any, ...], tuple[list[tuple[int, int]], Matmul | None]] = {}
 
-    def build(self, members: Sequence[Any], num_rows: int, *, may_copy: bool) -> Matmul:
+    def build(self, members: Sequence[Any], num_rows: int, *, may_copy: bool, is_lasting: bool = False) -> Matmul:
         """Return the matmul of a group of linear layers, for a batch that starts with ``num_rows`` rows."""
         bases = tuple(map(get_base, members))
         has_dora = linears.uses_dora(members)  # DoRA also scales the frozen weight.
-        product = self._get_half_copy(bases) if may_copy and not has_dora else None
+        is_frozen = not any(parameter.requires_grad for base in bases for parameter in base.parameters())
+        # Packing takes seconds. Many rounds repay that, and so does a lasting session with few rows.
+        suits_half = (is_frozen or (is_lasting and num_rows <= FEW_ROWS)) and has_half_kernel()
+        product = self._get_half_copy(bases) if may_copy and suits_half and not has_dora else None
         if product is None and may_copy and not any(map(is_quantised, bases)):
             has_adapters = any(map(linears.list_adapters, members))
             read = partial(linears.merge_weights, members) if has_adapters else JoinedWeights(bases).read
@@ -74,8 +77,6 @@ class CpuMatmuls:
 
     def _get_half_copy(self, bases: tuple[Any, ...]) -> Matmul | None:
         parameters = [parameter for base in bases for parameter in base.parameters()]
-        if any(parameter.requires_grad for parameter in parameters) or not has_half_kernel():
-            return None
         versions = [(parameter.data_ptr(), parameter._version) for parameter in parameters]
         if bases not in self._copies or self._copies[bases][0] != versions:
             self._copies[bases] = versions, _pack_as_half(bases)

@@ -59,8 +59,11 @@ def release_sampling_memory(models: Models) -> None:
 
 
 @contextmanager
-def decoding(models: Models, role: str) -> Iterator[Decoding]:
-    """Prepare the network of a role for decoding, and restore it afterwards. Its weights must not change meanwhile."""
+def decoding(models: Models, role: str, *, is_lasting: bool = False) -> Iterator[Decoding]:
+    """Prepare the network of a role for decoding, and restore it afterwards. Its weights must not change meanwhile.
+
+    A block that ``is_lasting``, as in a chat or a server, may take longer to prepare.
+    """
     if models.fast_paths.allows(GATHERED_SAMPLING):
         models.shards.hold_all_layers()
 
@@ -72,15 +75,16 @@ def decoding(models: Models, role: str) -> Iterator[Decoding]:
         stack.callback(network.train, network.training)
         stack.enter_context(hold_dora_scales(network.eval()))
         with torch.no_grad():
-            prepared = Decoding(models, network, stack)
+            prepared = Decoding(models, network, stack, is_lasting=is_lasting)
         yield prepared
 
 
 class Decoding:
     """A network that is ready to decode. ``stack`` undoes its changes."""
 
-    def __init__(self, models: Models, network: Any, stack: ExitStack) -> None:
+    def __init__(self, models: Models, network: Any, stack: ExitStack, *, is_lasting: bool) -> None:
         self._models = models
+        self._is_lasting = is_lasting
         self.network = network
         self._paths = models.fast_paths
         self._probe = checks.DecoderProbe(models, network)
@@ -201,7 +205,9 @@ class Decoding:
 
         def multiply(rows: Tensor) -> Tensor:
             nonlocal matmul
-            matmul = matmul or self._kept.cpu_matmuls.build(members, len(rows), may_copy=self._may_copy)
+            if matmul is None:
+                options = {"may_copy": self._may_copy, "is_lasting": self._is_lasting}
+                matmul = self._kept.cpu_matmuls.build(members, len(rows), **options)
             return matmul(rows)
 
         return multiply

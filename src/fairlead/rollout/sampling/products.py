@@ -31,7 +31,9 @@ MAX_MERGED_SHARE = 0.2
 
 def count_merged_bytes(models: Models, total_memory: int) -> int:
     """Return the size of the merged copy on an accelerator, or 0 if the model gets none."""
-    if models.trainable and not models.is_peft:  # The optimizer needs the memory, and there is no adapter to merge.
+    if not (
+        models.is_peft or models.is_for_inference
+    ):  # The optimizer needs the memory, and there is no adapter to merge.
         return 0
 
     network = models.causal
