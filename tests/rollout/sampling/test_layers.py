@@ -138,6 +138,7 @@ def test_a_gpu_samples_what_the_trainer_computes_and_captures_nothing_for_new_we
         actual = sample(models, **options)
 
     assert all(map(models.fast_paths.uses, ("flash_decoding", "cuda_graphs", "joined_decoding")))
+    assert models.fast_paths.uses("merged_weights") == bool(share and method)
     assert RecordedGraph.replays > replays + 40
     models.fast_paths.disable("cuda_graphs", "for comparison", quiet=True)
     assert_same(actual, sample(models, **options), 0)

@@ -66,6 +66,7 @@ def test_a_run_that_cannot_fit_on_its_gpu_stops_before_loading_and_names_setting
 
 
 @pytest.mark.slow
-def test_sampling_is_planned_with_a_merged_copy_only_on_a_large_gpu():
-    small, large = (plan_cell("7B", "QLoRA", "grpo", machine).decoding.casts for machine in ("24 GB", "80 GB"))
-    assert small < 2e9 and 12e9 < large < 16e9
+def test_sampling_gets_a_merged_copy_only_if_that_costs_no_rows():
+    spare, full = (plan_cell(model, "QLoRA", "grpo", "80 GB") for model in ("0.5B", "7B"))
+    assert spare.may_merge and 0.7e9 < spare.decoding.casts < 0.8e9
+    assert not full.may_merge and full.decoding.rows == 128 and full.decoding.casts < 1e9

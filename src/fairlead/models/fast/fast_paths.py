@@ -17,6 +17,7 @@ from fairlead.utils.devices import is_out_of_memory
 
 COMPILED_LAYERS = "compiled_layers"
 JOINED_PROJECTIONS = "joined_projections"
+MERGED_WEIGHTS = "merged_weights"
 FALLBACKS = {
     "chunked_head": "the model computes its own logits, which needs more memory",
     "packing": "rows are padded instead of packed",
@@ -32,6 +33,7 @@ FALLBACKS = {
     "float16": "the model runs in float32, which is slower and needs more memory",
     "frozen_layers": "the frozen layers are computed again in every pass",
     "joined_decoding": "sampling uses the model's own linear layers, which is slower",
+    MERGED_WEIGHTS: "sampling applies the adapters with matmuls of their own",
     "compiled_decoding": "sampling does not compile the layers, which is slower",
     "flash_decoding": "sampling reads the keys of each row as far as the longest one",
     "continuous_batching": "responses are sampled in fixed batches",

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from fairlead.models import patches
 from fairlead.models.architecture import get_lm_head
 from fairlead.models.fast import recurrent
-from fairlead.models.fast.fast_paths import COMPILED_LAYERS, MismatchError, make_probe_ids
+from fairlead.models.fast.fast_paths import COMPILED_LAYERS, MERGED_WEIGHTS, MismatchError, make_probe_ids
 from fairlead.models.fast.layer_check import MAX_KINDS
 from fairlead.models.fast.lora_layers import hold_dora_scales
 from fairlead.models.lm_head import use_sampling_head
@@ -228,7 +228,10 @@ class Decoding:
         if not models.backend.merges_for_decoding or models.shards.is_sharded or memory.is_short:
             return False
         free, total = devices.read_memory(models.device)
-        return 0 < products.count_merged_bytes(models, total) < free + memory.copied_bytes
+        if not 0 < products.count_merged_bytes(models, total) < free + memory.copied_bytes:
+            return False
+        self._paths.enable(MERGED_WEIGHTS)
+        return self._paths.allows(MERGED_WEIGHTS)
 
     def _cast_weight(self, weight: Tensor) -> Tensor:
         dtype = self._models.backend.compute_dtype

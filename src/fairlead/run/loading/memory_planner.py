@@ -17,7 +17,7 @@ from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.filters import check_trainable
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, MemoryLimitError, ModelError, describe_error
-from fairlead.models.fast.fast_paths import FastPaths
+from fairlead.models.fast.fast_paths import MERGED_WEIGHTS, FastPaths
 from fairlead.run.inputs.rendering import build_renderer
 from fairlead.run.loading.sharding import find_obstacle
 from fairlead.run.memory import sizes
@@ -100,6 +100,8 @@ class MemoryPlanner:
 
     def limit_sampling(self, stage: RunContext) -> None:
         _, plan = self.forecast(stage.recipe, stage.renderer)
+        if plan is not None and not plan.may_merge and not self._paths.uses(MERGED_WEIGHTS):
+            self._paths.disable(MERGED_WEIGHTS, "the copy would take memory from the batches", quiet=True)
         if plan is not None and (slots := plan.sampling_slots):
             limits = stage.models.batch_limits.sizes
             limits["sampling"] = min(slots, limits.get("sampling", slots))

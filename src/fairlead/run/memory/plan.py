@@ -24,7 +24,7 @@ from fairlead.models.loading.load import Base
 from fairlead.models.roles import Models
 from fairlead.rollout.sampling.products import count_merged_bytes
 from fairlead.run.memory import sizes as memory
-from fairlead.run.memory.decoding import MAX_GPU_ROWS, Decoding, choose_rows, plan_decoding
+from fairlead.run.memory.decoding import MAX_GPU_ROWS, MIN_ROWS, Decoding, choose_rows, plan_decoding
 from fairlead.run.memory.gathering import GatheredBytes, count_gathered_bytes
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.run.memory.meta import META, build_meta_base, count_resident_bytes
@@ -110,6 +110,8 @@ class Plan:
     """The size of all gathered layers of a sharded run."""
     gathers_layers: bool = False
     """Whether a sharded run has room to keep all layers while it samples. `gathered` then includes them."""
+    may_merge: bool = True
+    """False if sampling has no room for a copy of the weights with their adapters merged in."""
     tiles: bool = False
     """Whether MLPs and norms are computed in tiles along the sequence."""
     offloading: bool = False
@@ -308,10 +310,31 @@ def _add_decoding(
         decoding = plan_decoding(recipe, sampling, models, texts, device, is_traced=False)
 
     if decoding.rows and not plan.gathered:
-        merged = 0 if devices.is_cpu(device) else count_merged_bytes(models, plan.size)
-        decoding = replace(decoding, casts=max(merged, count_autocast_bytes(models)))
+        decoding = replace(decoding, casts=count_autocast_bytes(models))
     if plan.gathered:  # Gathered weights are not kept, and single layers are not prepacked.
         decoding = replace(decoding, copies=decoding.copies if plan.gathers_layers else 0, kept_copies=0)
+
+    fit = partial(_fit_decoding, plan, recipe, algorithm, device=device, num_ranks=num_ranks)
+    unmerged = fit(decoding)
+    merged_bytes = 0 if devices.is_cpu(device) or plan.gathered else count_merged_bytes(models, plan.size)
+    if merged_bytes <= decoding.casts:
+        return unmerged
+
+    # More rows gain more than merged weights do, so these get only the memory that the rows leave.
+    merged = fit(replace(decoding, casts=merged_bytes))
+    fits = merged.decoding is not None and merged.decoding.bytes <= _compute_decoding_budget(merged)
+    return merged if fits and _list_rows(merged) == _list_rows(unmerged) else replace(unmerged, may_merge=False)
+
+
+def _list_rows(plan: Plan) -> tuple[int | None, int]:
+    """Return the rows of a generation batch, and those of the response check."""
+    return plan.decoding and plan.decoding.rows, min(plan.sampling_slots or MIN_ROWS, MIN_ROWS)
+
+
+def _fit_decoding(
+    plan: Plan, recipe: Recipe, algorithm: Algorithm[Any], decoding: Decoding, *, device: torch.device, num_ranks: int
+) -> Plan:
+    sampling = algorithm.inputs(recipe.settings).sampling
     plan = replace(plan, decoding=decoding)
     if sampling is not None and is_pending(recipe, f"{algorithm.name}.generation_batch_size"):
         return _fit_generation_batch(plan, decoding, sampling, device, num_ranks)
