@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from fairlead.config import ModelSection
+from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.models import patches
 from fairlead.models.fast import dora, lora_layers
@@ -19,6 +19,7 @@ from fairlead.rollout.sampling.products import build_matmul
 from fairlead.rollout.sampling.static_memory import StaticMemory
 from fairlead.types import Prompt, Sampling
 from tests.census.models import build_tokenizer, save_checkpoint
+from tests.families import build_prepared_base
 from tests.tiny import CPU, randomize_weights
 
 BASES = {
@@ -87,6 +88,13 @@ def test_the_matmuls_of_decoding_keep_it_too(name, dtype, may_merge, tmp_path):
         return build_matmul([layer], models.multiplies_in, memory, may_merge=may_merge)(states)
 
     assert measure_kept_share(models, layer, decode, (512,)) == pytest.approx(1, abs=0.15)
+
+
+@pytest.mark.parametrize("family", ["llama", "mistral"])
+def test_dora_passes_its_check_in_bfloat16(family):
+    adapter = AdapterSection(rank=3, method="dora")
+    models = Models(build_prepared_base(family, torch.bfloat16), ("policy",), adapter=adapter, autocast=torch.bfloat16)
+    assert models.fast_paths.uses("single_rounding")
 
 
 @pytest.mark.parametrize("name", ["4bit", "8bit"])

@@ -37,6 +37,7 @@ NOT_TRIED = {
     "compiled_layers": "it is for long runs on a GPU, or model.compile=true",
     "joined_projections": "it needs a CUDA device and an adapter",
     "pass_graphs": "it needs a CUDA device and flash attention",
+    "compiled_decoding": "it is for long runs on a GPU, or model.compile=true",
     "float16": "it is only for GPUs without bfloat16",
     "streaming_merge": "`fairlead merge` decides this",
 }

@@ -165,11 +165,14 @@ def _compare_with_peft(layer: Any, autocast: torch.dtype | None) -> None:
     """Compare outputs and gradients with random adapters that are large enough for rounding to hide no fault."""
     weight = layer.weight
     sample = partial(torch.randn, generator=torch.Generator().manual_seed(0))
-    adapters = {
-        name: (sample(parameter.shape) / parameter.shape[-1] ** 0.5).to(parameter).requires_grad_()
-        for name, parameter in layer.named_parameters()
-        if "lora_" in name
-    }
+
+    def draw(name: str, parameter: Tensor) -> Tensor:
+        values = sample(parameter.shape).to(parameter)
+        if "magnitude" in name:  # DoRA's update is accurate for scales around 1, which is where training keeps them.
+            return parameter.detach() * (1 + values / 4)
+        return values / parameter.shape[-1] ** 0.5
+
+    adapters = {name: draw(name, each).requires_grad_() for name, each in layer.named_parameters() if "lora_" in name}
     dtype = weight.dtype if weight.is_floating_point() else autocast or torch.float32
     states = sample(1, 4, layer.in_features).to(weight.device, dtype).requires_grad_()
     direction = sample(1, 4, layer.out_features).to(weight.device)
