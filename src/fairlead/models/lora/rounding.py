@@ -38,7 +38,7 @@ def merge_and_unload(model: Any) -> Any:
     base = model.get_base_model()
     embedding, head = get_embeddings(base)
     if is_tied(base) and any(hasattr(module, "base_layer") for module in (embedding, head)):
-        layer = getattr(head, "base_layer", head)  # The adapter of one would otherwise change the other too.
+        layer: Any = getattr(head, "base_layer", head)  # The adapter of one would otherwise change the other too.
         layer.weight = nn.Parameter(layer.weight.clone(), layer.weight.requires_grad)
 
     for name, module in model.named_modules():
