@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_map_only
 
 from fairlead.config import ModelSection
 from fairlead.images.processor import GPU_SIZE
-from fairlead.models.lora import adapters
+from fairlead.models.lora import adapters, saved
 from fairlead.models.lora.saved import read_adapter_score, read_adapter_settings
 from fairlead.run.memory import meta, plan, sizes
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
@@ -74,7 +74,7 @@ def imitate(machine, patch):
         return int(machine.gpu) - CUDA_OVERHEAD_BYTES - sum(usage.on_gpu.values()), int(machine.gpu)
 
     patch.setattr(transformers.PreTrainedModel, "from_pretrained", classmethod(load_shrunken))
-    patch.setattr(adapters, "read_adapter_settings", read_settings)
+    patch.setattr(saved, "read_adapter_settings", read_settings)
     patch.setattr(adapters, "_load_weights", lambda *args: is_planning() or load_weights(*args))
     patch.setattr("fairlead.models.roles.role_layout.read_adapter_score", read_score)
     for module in ("run.memory.meta", "run.loading.build", "run.arguments"):
