@@ -33,7 +33,7 @@ def compiled_layers(place: Place) -> Iterator[Found | Skipped]:
 
         num_graphs = count_graphs()
         for shortening in (5, 90):
-            with torch.no_grad(), models.use("policy"):
+            with torch.no_grad(), models.use("policy"), models.autocast():
                 models.eval().run_backbone(models.causal, _build_batch(shortening).to(models.device))
         models.train()
         yield Found(f"{mode}: further graphs", count_graphs() - num_graphs, 0.0)

@@ -34,9 +34,17 @@ def add_to_product(update: Tensor | None, rows: Tensor, weight: Tensor, bias: Te
 
     The bias is added last, because it would swallow the update. That also happens without an update, so that an update
     of zero changes no bit.
+
+    The update is negated twice. With ``beta=1``, cuBLAS on Hopper rounds the product first and adds it in memory.
     """
-    product = torch.mm(rows, weight.t()) if update is None else torch.addmm(update, rows, weight.t())
+    product = torch.mm(rows, weight.t()) if update is None else torch.addmm(-update, rows, weight.t(), beta=-1)
     return product if bias is None else product + bias.to(product.dtype)
+
+
+def add_factors_to_product(reduced: Tensor, up: Tensor, rows: Tensor, weight: Tensor) -> Tensor:
+    """Return `add_to_product` for the update ``reduced @ up.T``, in two kernels and without a gradient."""
+    negated = rows.new_empty(len(rows), len(weight)).addmm_(reduced, up.t(), beta=0, alpha=-1)
+    return negated.addmm_(rows, weight.t(), beta=-1)
 
 
 def _accumulate_in_fp32(total: Tensor, left: Tensor, right: Tensor) -> None:

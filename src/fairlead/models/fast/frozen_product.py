@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from fairlead.models.loading.quantised_linear import find_dequantiser
 from fairlead.ops.compilation import resolve_handle
+from fairlead.ops.half_precision import add_factors_to_product
 
 
 class JoinedWeights:
@@ -79,7 +80,7 @@ def _forward(rows: Tensor, reduced: Tensor | None, up: Tensor | None, handle: Te
     weights = resolve_handle(handle).read(rows.dtype)
     if reduced is None or up is None:
         return torch.mm(rows, weights.t())
-    return torch.mm(reduced, up.t()).addmm_(rows, weights.t())
+    return add_factors_to_product(reduced, up, rows, weights)
 
 
 def _backward(gradient: Tensor, handle: Tensor, _width: int) -> Tensor:

@@ -20,6 +20,7 @@ from fairlead.models.fast.frozen_product import JoinedWeights, get_weight_shape
 from fairlead.models.fast.projections import get_base, is_4bit, is_quantised
 from fairlead.models.lora.targets import is_linear
 from fairlead.models.roles import Models
+from fairlead.ops.half_precision import add_factors_to_product
 from fairlead.ops.rounding import DROPPED_BITS, add_small_update
 from fairlead.rollout.sampling import linears
 from fairlead.rollout.sampling.linears import Matmul
@@ -76,7 +77,8 @@ def _multiply_one_matrix(
     """The product accumulates onto the update, and the bias comes last, as in `lora_layers`."""
     if factors is None:
         return F.linear(rows, weight, bias)
-    output = _compute_update(rows, *factors).addmm_(rows, weight.t())
+    down, up = factors
+    output = add_factors_to_product(F.linear(rows, down), up, rows, weight)
     return output if bias is None else output.add_(bias)
 
 
