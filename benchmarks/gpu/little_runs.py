@@ -100,7 +100,9 @@ def trained_reward(job: Mapping[str, Any]) -> Path:
     path = work / "runs" / "judge"
     if not (path / "model").is_dir():
         rows = write_rows(work / "judge.jsonl", Rows().pairs())
-        trained(recipe("reward", {**job, "mode": LORA}, rows, train={"steps": 1, "batch_size": 2}), path.name)
+        # A reward model is loaded in the dtype of its run, and the checks compare it with results in float32.
+        settings = {"model": {"dtype": "float32"}, "train": {"steps": 1, "batch_size": 2}}
+        trained(recipe("reward", {**job, "mode": LORA}, rows, **settings), path.name)
     return path
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.rendering.render import Renderer
@@ -11,10 +12,12 @@ from fairlead.models.loading.load import load_base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
 from fairlead.models.patches import Patch
 from fairlead.models.roles import Models
+from fairlead.ops.half_precision import add_factors_to_product
 from fairlead.ops.rounding import add_small_update
 from fairlead.rollout.buffer import group_by_prompt, support_of
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
+from fairlead.rollout.sampling.linears import join_factors
 from fairlead.rollout.sampling.products import build_matmul
 from fairlead.rollout.sampling.static_memory import StaticMemory
 from fairlead.types import Prompt, Sampling
@@ -88,6 +91,37 @@ def test_the_matmuls_of_decoding_keep_it_too(name, dtype, may_merge, tmp_path):
         return build_matmul([layer], models.multiplies_in, memory, may_merge=may_merge)(states)
 
     assert measure_kept_share(models, layer, decode, (512,)) == pytest.approx(1, abs=0.15)
+
+
+class HopperMatmuls(TorchDispatchMode):
+    """With beta=1, cuBLAS on an H200 rounds the product before it adds it to the output."""
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        name = operator.overloadpacket.__name__
+        if name in ("addmm", "addmm_") and args[0].ndim == 2 and (kwargs or {}).get("beta", 1) == 1:
+            product = (kwargs or {}).get("alpha", 1) * (args[1] @ args[2])
+            return args[0] + product if name == "addmm" else args[0].add_(product)
+        return operator(*args, **(kwargs or {}))
+
+
+def test_a_small_update_survives_the_matmuls_of_hopper(tmp_path):
+    models = build_models(tmp_path, "llama", None)
+    layer = find_layer(models)
+    weight = layer.base_layer.weight
+
+    def join(states):
+        down, up = join_factors([layer], torch.bfloat16)
+        return add_factors_to_product(states @ down.T, up, states, weight)
+
+    def accumulate_plainly(states):
+        down, up = join_factors([layer], torch.bfloat16)
+        return (states @ down.T @ up.T).addmm_(states, weight.T)
+
+    with HopperMatmuls():
+        *shares, plain = (
+            measure_kept_share(models, layer, call, (1024,)) for call in (layer, join, accumulate_plainly)
+        )
+    assert shares == pytest.approx([1, 1], abs=0.1) and plain < 0.4
 
 
 @pytest.mark.parametrize("family", ["llama", "mistral"])

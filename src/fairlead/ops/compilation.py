@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +21,8 @@ OPTIONS = {
     "shape_padding": False,
     "triton.autotune_pointwise": False,
 }
+HARMLESS_WARNINGS = (r"\s*Online softmax is disabled on the fly", r"Dynamo detected a call to a `functools\.lru_cache`")
+"""The compiler's remarks about its own choices and about code of transformers. A user can do nothing about them."""
 
 
 def raise_graph_limit() -> None:
@@ -32,6 +35,8 @@ def raise_graph_limit() -> None:
 def compile_function[F: Callable[..., Any]](function: F) -> F:
     """Return ``function`` compiled to a single graph. Only the sizes that `mark_varying` names may vary in it."""
     raise_graph_limit()
+    for text in HARMLESS_WARNINGS:
+        warnings.filterwarnings("ignore", text, UserWarning)
     return torch.compile(function, fullgraph=True, dynamic=False, options=OPTIONS)  # pyright: ignore
 
 
