@@ -35,9 +35,10 @@ def add_to_product(update: Tensor | None, rows: Tensor, weight: Tensor, bias: Te
     The bias is added last, because it would swallow the update. That also happens without an update, so that an update
     of zero changes no bit.
 
-    The update is negated twice. With ``beta=1``, cuBLAS on Hopper rounds the product first and adds it in memory.
+    The update is negated in place, and again by the matmul. With ``beta=1``, cuBLAS on Hopper would round the product
+    first, and add it in memory.
     """
-    product = torch.mm(rows, weight.t()) if update is None else torch.addmm(-update, rows, weight.t(), beta=-1)
+    product = torch.mm(rows, weight.t()) if update is None else torch.addmm(update.neg_(), rows, weight.t(), beta=-1)
     return product if bias is None else product + bias.to(product.dtype)
 
 
