@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, cast
 
 from fairlead.config.interventions import InterventionList
-from fairlead.results.diagnostics.callers import Caller, find_free_name, format_settings
+from fairlead.results.diagnostics.callers import Caller, Command, format_fix
 from fairlead.results.diagnostics.responses import Response
 from fairlead.results.diagnostics.runs import Run, as_list, as_mapping
 from fairlead.results.tracking.run_directory import IN_MEMORY
@@ -152,16 +153,24 @@ def round_value(value: float) -> float:
 
 
 def suggest_retry(run: Run, changes: Fix) -> str:
-    """Return how to train the same recipe with some changes, under a name that is still free."""
+    """Return how to train again from the user's model with some changes, under a name that is still free."""
     caller = Caller.of(run)
     if caller.is_trl_script:
         return f"run the script again with {caller.format_change(changes)}"
 
-    settings = {"run.name": find_free_name(run.path), **changes}
-    inputs = as_mapping(run.manifest.get("inputs")).values()
-    if any(as_mapping(entry).get("path") == IN_MEMORY for entry in inputs):
-        return f"repeat the call of fairlead.train, and add {settings} to its settings"
-    return f"fairlead train {system.quote(str(run.path / 'recipe.yaml'))} {format_settings(settings)}"
+    command = caller.repeat(changes)
+    command = replace(command, changes={**command.find_free_location(), **command.changes})
+    if needs_python(run.manifest, command):
+        function = "run_pipeline" if command.verb == "pipeline" else command.verb
+        return f"repeat the call of fairlead.{function}, and add {command.changes} to its settings"
+    return system.join_command(["fairlead", *command.list_arguments()])
+
+
+def needs_python(manifest: Mapping[str, Any], command: Command) -> bool:
+    """Return whether a run has inputs that a command cannot load: objects, or the functions of a script or notebook."""
+    inputs = as_mapping(manifest.get("inputs")).values()
+    has_objects = any(as_mapping(entry).get("path") == IN_MEMORY for entry in inputs)
+    return has_objects or any("__main__:" in setting for setting in format_fix(command.kept))
 
 
 def _drop_defaults(source: Any) -> Any:
