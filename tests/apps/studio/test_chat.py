@@ -32,7 +32,7 @@ def test_a_model_responds_and_an_error_keeps_the_question(owner):
     assert (response["done"], response["finished"], response["tokens"]) == (True, False, 5) and "score" not in response
 
     name, failed = ask(owner, "Milk?", model="./nothing")
-    assert "nothing is not a run" in failed["error"] and failed["messages"][-1]["content"] == "Milk?"
+    assert "./nothing" in failed["error"] and failed["messages"][-1]["content"] == "Milk?"
     exchange = ask(owner, "Sugar?", name, model="policy", reward="rule:length")[1]
     assert isinstance(exchange["responses"][0]["score"], float)
     assert [turn["content"] for turn in exchange["messages"]] == ["Sugar?"]

@@ -47,8 +47,8 @@ class ChatWorker:
         self._fingerprints: dict[str, str | None] = {}
         """A run that is resumed or trained again has another model under the same name."""
         self._score: Callable[[ChatResponse], float] | None = None
-        self._scored_by = ("", "")
-        """The loaded reward and the model whose tokenizer it uses."""
+        self._scored_by: tuple[str, str | None, str] | None = None
+        """The loaded reward, its fingerprint, and the model whose tokenizer it uses."""
         self._decoding = ExitStack()
         self._requests: queue.Queue[_Request] = queue.Queue()
         threading.Thread(target=self._work, name="models", daemon=True).start()
@@ -129,12 +129,13 @@ class ChatWorker:
                 session = ChatSession(name, device)
                 self._decoding.enter_context(session.ready())
                 self._sessions[name] = session
-        scored_by = (request.reward, request.models[0])
         if not request.reward:
             self._score = None
-        elif self._score is None or self._scored_by != scored_by:
+            return
+        scored_by = (request.reward, _find_fingerprint(request.reward), request.models[0])
+        if self._score is None or self._scored_by != scored_by:
             self._score = load_scorer(request.reward, self._sessions[request.models[0]], device)
-        self._scored_by = scored_by
+            self._scored_by = scored_by
 
     def _unload(self) -> None:
         self._decoding.close()

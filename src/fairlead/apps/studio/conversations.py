@@ -6,6 +6,7 @@ import json
 import re
 import secrets
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -17,11 +18,11 @@ from fairlead.apps.studio.chat import ChatWorker
 from fairlead.apps.studio.label_routes import get_person
 from fairlead.apps.studio.markup import render_markdown, show_exactly
 from fairlead.apps.studio.routing import Fields, get, post
-from fairlead.apps.studio.run_files import read_json
 from fairlead.apps.studio.workspace import Workspace
 from fairlead.data.comparisons import build_answer
 from fairlead.data.sources.labels import SKIP, Kind
 from fairlead.errors import ConfigError
+from fairlead.results.report.run_files import read_json
 from fairlead.utils.files import atomic_write
 
 TASK = "chat"
@@ -59,12 +60,12 @@ class Conversations:
     def list_all(self, _: Fields) -> list[dict[str, Any]]:
         """List the conversations, the most recently changed first. An empty one has no title."""
         with self._lock:
-            files = sorted(self._folder.glob("*.json"), key=lambda file: file.stat().st_mtime_ns, reverse=True)
-            stored = {file.stem: read_json(file) for file in files}
+            stored = {file: each for file in self._folder.glob("*.json") if (each := read_json(file))}
+            # A copy of the folder has other file times, so they count only for version 0.6, which stored no time.
+            times = {file: (each.get("changed", 0), file.stat().st_mtime_ns) for file, each in stored.items()}
         return [
-            {"id": name, "model": each["settings"]["model"], "title": _get_title(each["exchanges"])}
-            for name, each in stored.items()
-            if each
+            {"id": file.stem, "model": each["settings"]["model"], "title": _get_title(each["exchanges"])}
+            for file, each in sorted(stored.items(), key=lambda pair: times[pair[0]], reverse=True)
         ]
 
     def create(self, body: Fields) -> dict[str, str]:
@@ -176,7 +177,7 @@ class Conversations:
 
     def _write(self, name: str, conversation: Mapping[str, Any]) -> None:
         with atomic_write(self._locate(name)) as file:
-            file.write(json.dumps(conversation).encode())
+            file.write(json.dumps({**conversation, "changed": time.time()}).encode())
 
     @contextmanager
     def _edit(self, name: str) -> Iterator[dict[str, Any]]:

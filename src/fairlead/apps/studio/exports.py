@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import re
 import zipfile
@@ -17,6 +16,7 @@ from starlette.responses import FileResponse, Response, StreamingResponse
 from fairlead.apps.studio.run_files import find_project
 from fairlead.apps.studio.workspace import Workspace
 from fairlead.errors import ConfigError, FairleadError, RunError
+from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 
@@ -40,9 +40,7 @@ class Export:
             raise RunError(f"{name} has no model yet", hint="resume the run, or wait for it to finish")
 
         # A run that is trained again under its name must not be given the earlier model's files.
-        weights = [file for file in sorted(model.iterdir()) if file.name != "README.md"]
-        stamps = [(file.name, file.stat().st_size, file.stat().st_mtime_ns) for file in weights]
-        version = hashlib.sha256(repr(stamps).encode()).hexdigest()[:6]
+        version = fingerprint_model(self._run)[:8]
         self._folder = workspace.exports_folder / f"{self._name}-{format}-{version}"
 
     def start(self) -> None:

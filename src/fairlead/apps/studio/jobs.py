@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fairlead.apps.studio.run_files import read_json
 from fairlead.errors import RunError
+from fairlead.results.report.run_files import read_json
 from fairlead.run.loop.signals import STOP_FILE
 from fairlead.utils import system
 from fairlead.utils.files import atomic_write, read_lock_owner

@@ -7,14 +7,16 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from fairlead.apps.studio.run_files import find_trained_stage, iter_rows, read_json
+from fairlead.apps.studio.run_files import find_trained_stage, iter_rows
 from fairlead.errors import ConfigError
 from fairlead.images.markers import hide_markers
 from fairlead.images.store import list_thumbnails
-from fairlead.results.diagnostics import damage
+from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
+from fairlead.results.report.run_files import read_checked_responses
 from fairlead.results.report.samples import extract_prompts
+from fairlead.results.report.stages import find_previous_stage
 from fairlead.utils.sanitize import escape_control_characters
 
 FILES = {"previews": "samples.jsonl", "watched": "eval_prompts.jsonl"}
@@ -72,7 +74,8 @@ def read_responses(run: Path, source: str | None = None, step: int | None = None
         if prompt not in groups and (images := list_thumbnails(prompt)):  # A group shows those of its first row.
             row["images"] = images
         row |= {"group": groups.setdefault(prompt, len(groups)), "prompt": hide_markers(prompt)}
-    return {"steps": steps, "source": source, "step": step, "rows": rows, "omitted": num_omitted}
+    position = {"steps": steps, "source": source, "step": step, "previous_stage": find_previous_stage(run)}
+    return position | {"rows": rows, "omitted": num_omitted}
 
 
 def list_examples(run: Path) -> list[Row]:
@@ -104,17 +107,11 @@ def _put_differences_first(rows: Sequence[Row]) -> list[Row]:
 def _read_greedy_responses(run: Path) -> tuple[dict[str, Row], dict[str, Row]]:
     """Return the responses of the starting model and of the saved one, by prompt.
 
-    A run whose responses were not checked has only its first and its latest preview.
+    A run whose responses were not checked has only its previews, as far as they are from those models.
     """
-    record = read_json(run / damage.FILE_NAME)
-
-    def read_side(side: str) -> dict[str, Row]:
-        sets = as_mapping(record.get(side))
-        rows = [as_mapping(row) for name in (damage.GREEDY, damage.EVERYDAY) for row in as_list(sets.get(name))]
-        return {as_text(row.get("prompt")): _describe({**row, "response": row.get("text")}) for row in rows}
-
-    if after := read_side("model"):
-        return read_side("start"), after
+    before, after = ({key: _describe(row) for key, row in side.items()} for side in read_checked_responses(run))
+    if after:
+        return before, after
 
     by_step = _group_by_step(run / FILES["previews"])
 
@@ -122,9 +119,12 @@ def _read_greedy_responses(run: Path) -> tuple[dict[str, Row], dict[str, Row]]:
         prompts = extract_prompts(by_step.get(step, []))
         return {prompts[as_text(row.get("prompt"))]: _describe(row) for row in by_step.get(step, [])}
 
-    last_step = max(by_step, default=0)
+    saved = read_verdict(run).selection
+    if saved is not None and saved.scale != 1:
+        return {}, {}
+    step = max(by_step, default=0) if saved is None else saved.step
     is_own_start = find_trained_stage(run) == run  # A pipeline's previews begin with its last stage.
-    return read_step(0) if last_step and is_own_start else {}, read_step(last_step)
+    return read_step(0) if step and is_own_start else {}, read_step(step)
 
 
 def _group_by_step(path: Path) -> dict[int, list[Row]]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from fairlead.apps.pipeline.markers import read_marker
 from fairlead.apps.pipeline.spec import escape_references
 from fairlead.apps.studio.data_files import DataChoice, load_prompts
 from fairlead.apps.studio.jobs import find_process
+from fairlead.apps.studio.run_files import read_start_time
 from fairlead.apps.studio.task_jobs import add_responses
 from fairlead.apps.studio.wins import measure_wins
 from fairlead.apps.studio.workspace import RUN_JOB, Workspace
@@ -31,6 +32,7 @@ from fairlead.data.sources.labels import PREFIX
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.results import get_run_folder
 from fairlead.types import Prompt
 
 DEFAULT_GENERATION = ("data.limit=100", "max_new_tokens=256", "temperature=0.7")
@@ -151,14 +153,28 @@ def list_standings(workspace: Workspace, task: str) -> list[dict[str, Any]]:
     labels = workspace.labels
     rounds = labels.read_note(task, "rounds", [])
 
-    def get_age(model: str) -> tuple[float, int]:
-        recipe = Path(workspace.resolve_model(model), "recipe.yaml")
-        return recipe.stat().st_mtime if recipe.is_file() else 0.0, rounds.index(model) if model in rounds else -1
-
     identical = labels.read_note(task, "identical", [])
+    get_age = _order_models(workspace, rounds, labels.read_note(task, "start", ""))
     standings = measure_wins(labels.read_labels(task), labels.read_comparisons(task), identical, get_age)
     for standing in standings:
         standing["round"] = standing["new"] if standing["new"] in rounds else None
         if not (verdict := read_verdict(workspace.resolve_model(standing["new"]))).is_usable:
             standing |= {"result": verdict.title, "cause": verdict.cause}
     return standings
+
+
+def _order_models(workspace: Workspace, rounds: Sequence[str], start: str) -> Callable[[str], tuple[float, int]]:
+    """Return a key that sorts models by the time in their manifests. A model that is no run is the oldest.
+
+    Rounds keep the order in which the task has noted them, even if their runs are gone or a clock was wrong.
+    """
+
+    def read_time(model: str) -> float:
+        return read_start_time(get_run_folder(Path(workspace.resolve_model(model)))) or 0.0
+
+    ages: dict[str, tuple[float, int]] = {}
+    latest = 0.0
+    for index, name in enumerate(rounds):
+        latest = max(latest, read_start_time(workspace.folder / name) or read_time(start))
+        ages[name] = latest, index
+    return lambda model: ages.get(model) or (read_time(model), -1)

@@ -5,36 +5,13 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from datetime import datetime
 from pathlib import Path
-from typing import Any
 
-from fairlead.config.files import parse_yaml
-from fairlead.errors import ConfigError
+from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.diagnostics.runs import Row, as_mapping
-from fairlead.results.tracking.upgrade import rename_settings
-
-
-def read_json(path: Path) -> Row:
-    try:
-        value = json.loads(path.read_bytes())
-    except (OSError, ValueError):
-        return {}
-    return value if isinstance(value, dict) else {}
-
-
-def read_recipe(run: Path) -> Row:
-    """Return the run's recipe. The result is cached, so do not modify it."""
-    try:
-        return _parse_recipe((run / "recipe.yaml").read_text("utf-8"))
-    except (OSError, ValueError, ConfigError):
-        return {}
-
-
-@lru_cache(maxsize=1024)
-def _parse_recipe(text: str) -> Row:
-    recipe: Any = parse_yaml(text, place="recipe.yaml")
-    return rename_settings(recipe) if isinstance(recipe, dict) else {}
+from fairlead.results.report.run_files import read_json, read_recipe
+from fairlead.results.tracking import RunDirectory
 
 
 def find_project(run: Path) -> Path | None:
@@ -46,10 +23,29 @@ def find_project(run: Path) -> Path | None:
     return project if not relative.is_absolute() and project / relative == absolute else None
 
 
+def read_start_time(run: Path) -> float | None:
+    """Return when a run began. Unlike the times of its files, that stays the same when the run is copied."""
+    try:
+        return datetime.fromisoformat(str(read_json(run / "manifest.json").get("created"))).timestamp()
+    except ValueError:
+        return None
+
+
 def find_trained_stage(run: Path) -> Path:
     """Return the stage whose model a pipeline has handed over, or the run itself."""
     stage = read_json(run / "summary.json").get("model_stage")
     return run / stage if stage and (run / stage).is_dir() else run
+
+
+def find_best_run(run: Path) -> Path | None:
+    """Return the `best/` that should be used instead of a run's own model. A pipeline has it in its delivered stage."""
+    stage = find_trained_stage(run)
+    best = RunDirectory(RunDirectory(stage).best)
+    if not (best.recipe.is_file() and best.model.is_dir()):
+        return None
+    verdict = read_verdict(run)
+    is_recommended = verdict.recommends_best or (not verdict.is_usable and read_verdict(stage).recommends_best)
+    return best.path if is_recommended else None
 
 
 def read_tail(path: Path, num_bytes: int) -> list[bytes]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,18 +13,17 @@ from starlette.routing import Route
 from fairlead.apps.studio import launching
 from fairlead.apps.studio.advice import follow_advice, list_advice
 from fairlead.apps.studio.dashboard import plan_charts
+from fairlead.apps.studio.differences import list_differences, list_input_differences, list_pipeline_differences
 from fairlead.apps.studio.exports import FORMATS, Export
 from fairlead.apps.studio.jobs import find_process, stop_process
 from fairlead.apps.studio.responses import list_examples, list_shared_responses, read_responses
 from fairlead.apps.studio.routing import Fields, get, post
-from fairlead.apps.studio.run_files import read_recipe
 from fairlead.apps.studio.run_list import list_entries, summarise_whole
 from fairlead.apps.studio.runs import read_details, read_log, summarise_run
 from fairlead.apps.studio.workspace import RUN_JOB, Workspace
 from fairlead.errors import RunError
-from fairlead.results.diagnostics.runs import Row, as_list, flatten
-from fairlead.results.report.page import format_setting
-from fairlead.run.settings.identity import is_free
+from fairlead.results.diagnostics.runs import Row
+from fairlead.results.report.run_files import read_recipe
 
 
 class RunRoutes:
@@ -72,7 +69,7 @@ class RunRoutes:
 
         shown = self._read_run(name)
         path = self._workspace.folder / name
-        advice = {key: asdict(each) for key, each in list_advice(path).items()}
+        advice = {key: {"title": each.title, "changes": each.changes} for key, each in list_advice(path).items()}
         charts = plan_charts([shown["curves"]])
         return {"run": run, "shown": shown, "charts": charts, "examples": list_examples(path), "advice": advice}
 
@@ -128,12 +125,16 @@ class RunRoutes:
         runs = [self._read_run(name) for name in names]
         paths = [self._workspace.folder / name for name in names]
         writers = [path for path, run in zip(paths, runs, strict=True) if run["algorithm"] != "reward"]
+        if any((path / "pipeline.yaml").is_file() for path in paths):
+            settings = list_pipeline_differences(paths)
+        else:
+            settings = list_differences([read_recipe(path) for path in paths])
         return {
             "runs": runs,
             "charts": plan_charts([run["curves"] for run in runs]),
             "writers": [path.relative_to(self._workspace.folder).as_posix() for path in writers],
             "responses": list_shared_responses(writers) if writers else [],
-            "differences": list_differences([read_recipe(path) for path in paths]),
+            "differences": settings + list_input_differences(paths),
         }
 
     def report(self, query: Fields) -> HTMLResponse:
@@ -143,27 +144,3 @@ class RunRoutes:
         with TemporaryDirectory() as folder:
             build_report(paths, out := Path(folder, "report.html"), studio_url="/#/runs")
             return HTMLResponse(out.read_text("utf-8"))
-
-
-def list_differences(recipes: Sequence[Row]) -> list[list[str]]:
-    """Return the settings that tell runs apart, each followed by its value in every run.
-
-    That leaves out those which cannot affect a model, which only some of the algorithms have, or which every run chose
-    automatically. A section that is switched off in one run counts as one setting.
-    """
-    settings = [dict(flatten(recipe)) for recipe in recipes]
-    automatic = set.intersection(*(set(as_list(recipe.get("auto"))) for recipe in recipes))
-    rows: list[list[str]] = []
-    for key in dict.fromkeys(key for each in settings for key in each):
-        if key in automatic or is_free(key) or key.partition(".")[0] in ("run", "auto"):
-            continue
-        values = [_format_value(each, key) for each in settings]
-        if None not in values and len(set(values)) > 1:
-            rows.append([key, *map(str, values)])
-    return rows
-
-
-def _format_value(settings: Row, key: str) -> str | None:
-    if key in settings:
-        return format_setting(settings[key])
-    return "on" if any(name.startswith(f"{key}.") for name in settings) else None

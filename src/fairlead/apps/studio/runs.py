@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime
+from dataclasses import asdict
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from fairlead.apps.pipeline.decisions import describe_decision, read_decision
 from fairlead.apps.pipeline.markers import MARKER, read_omitted
 from fairlead.apps.studio.jobs import find_process
-from fairlead.apps.studio.run_files import parse_rows, read_json, read_recipe, read_tail
+from fairlead.apps.studio.run_files import find_best_run, parse_rows, read_start_time, read_tail
 from fairlead.data.sources.labels import TaskLocation, is_labels
 from fairlead.errors import DataError, FairleadError
 from fairlead.results.diagnostics.numbers import interval, number
-from fairlead.results.diagnostics.outcome import read_verdict
+from fairlead.results.diagnostics.outcome import Verdict, read_verdict
 from fairlead.results.diagnostics.runs import (
     Row,
     as_list,
@@ -31,7 +30,9 @@ from fairlead.results.diagnostics.voting import offers_votes
 from fairlead.results.diagnostics.wording import describe_verdict
 from fairlead.results.report.alarm_rows import get_alarm_details, get_alarm_title
 from fairlead.results.report.page import format_setting
+from fairlead.results.report.run_files import read_json, read_recipe
 from fairlead.results.report.samples import extract_prompts
+from fairlead.results.report.stages import describe_source, describe_stages, find_previous_stage
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_metrics
 from fairlead.utils.sanitize import escape_control_characters
@@ -54,30 +55,31 @@ MAX_POINTS = 500
 """The approximate number of points per curve. Longer runs are subsampled at regular intervals."""
 TAIL_BYTES = 1 << 17
 """The number of bytes that are read from the end of a file that grows during training."""
+REPLACED = "_replaced"
+"""The folder in which a run keeps the models that it has set aside."""
 
 
 def list_runs(folder: Path) -> list[dict[str, Any]]:
-    """List the runs, pipelines and sweeps in a folder, most recently changed first. Stages and trials follow theirs."""
+    """List the runs, pipelines and sweeps in a folder, most recently started first. Stages and trials follow theirs."""
     pipelines = [path.parent for path in folder.glob("*/pipeline.yaml")]
     runs = {path.parent for depth in ("*", "*/*") for path in folder.glob(f"{depth}/recipe.yaml")}
     runs |= {path.parent for pipeline in pipelines for path in pipeline.glob("*/[0-9]*/*/recipe.yaml")}
     sweeps = [path.parent for path in folder.glob("*/plan.json") if (path.parent / "base.yaml").is_file()]
     runs |= {path.parent for sweep in sweeps for path in sweep.glob("trials/*/recipe.yaml")}
-    entries = [summarise_run(run, folder) for run in runs if run not in pipelines and not _repeats_parent(run)]
+    runs |= {best.path for run in runs if (best := RunDirectory(RunDirectory(run).best)).recipe.is_file()}
+    listed = [run for run in runs if run not in pipelines and REPLACED not in run.relative_to(folder).parts]
+    entries = [summarise_run(run, folder) for run in listed if not _repeats_parent(run)]
 
     def list_children(parent: Path) -> list[Row]:
         return [entry for entry in entries if entry["name"].startswith(f"{parent.name}/")]
 
     entries += [summarise_pipeline(pipeline) for pipeline in pipelines]
     entries += [_summarise_sweep(sweep, list_children(sweep)) for sweep in sweeps]
-    last_change: dict[str, float] = {}
-    for entry in entries:
-        parent = entry["name"].partition("/")[0]
-        last_change[parent] = max(last_change.get(parent, 0.0), entry["changed"])
+    started = {entry["name"]: entry["created"] for entry in entries}
 
-    def sort_key(entry: Row) -> tuple[float, str, bool, float]:
+    def sort_key(entry: Row) -> tuple[float, str, bool, float, str]:
         parent, _, child = entry["name"].partition("/")
-        return -last_change[parent], parent, bool(child), -entry["changed"]
+        return -started.get(parent, entry["created"]), parent, bool(child), -entry["created"], child
 
     return sorted(entries, key=sort_key)
 
@@ -90,11 +92,11 @@ def _repeats_parent(run: Path) -> bool:
     return verdict.selection is not None and not verdict.recommends_best
 
 
-def build_entry(name: str, algorithm: str, status: str, changed: float, **fields: Any) -> Row:
+def build_entry(name: str, algorithm: str, status: str, created: float, **fields: Any) -> Row:
     """Return an entry for the list of runs. ``model`` is the role of the saved model: "policy" or "reward"."""
-    defaults = dict.fromkeys(("steps", "model", "base_model", "verdict", "result", "task"))
-    defaults |= {"step": 0, "numbers": {}, "created": changed}
-    return {"name": name, "algorithm": algorithm, "status": status, "changed": changed, **defaults, **fields}
+    defaults = dict.fromkeys(("steps", "model", "base_model", "verdict", "result", "task", "best"))
+    defaults |= {"step": 0, "numbers": {}}
+    return {"name": name, "algorithm": algorithm, "status": status, "created": created, **defaults, **fields}
 
 
 def summarise_pipeline(folder: Path) -> Row:
@@ -107,15 +109,15 @@ def summarise_pipeline(folder: Path) -> Row:
     elif "model_stage" in summary and "stages" not in summary:  # It was killed before its last stages.
         status = "stopped"
 
-    stages = _list_stages(folder, status)
+    has_model = status != "running" and RunDirectory(folder).model.is_dir()
+    stages = _list_stages(folder, status, summary if status != "running" else {})
     planned = [stage for stage in stages if stage["status"] != "omitted"]
     runs = [stage["run"] for stage in planned if stage["run"]]
     entry = build_entry(
         folder.name,
         "pipeline",
         status,
-        max([file.stat().st_mtime, *(path.stat().st_mtime for path in folder.glob("summary.json"))]),
-        created=min((run["created"] for run in runs), default=file.stat().st_mtime),
+        min((run["created"] for run in runs), default=file.stat().st_mtime),
         step=sum(stage["status"] == "finished" for stage in planned),
         steps=len(planned),
         stage=next((stage["name"] for stage in planned if stage["status"] != "finished"), None),
@@ -126,15 +128,13 @@ def summarise_pipeline(folder: Path) -> Row:
         opens=runs[-1]["name"] if runs else None,
     )
     if status != "finished":  # The verdict on one stage is none on the run.
-        has_model = status != "running" and RunDirectory(folder).model.is_dir()
-        return entry | {"model": summarise_run(folder, folder.parent)["model"] if has_model else None}
+        own = summarise_run(folder, folder.parent) if has_model else {}
+        return entry | {key: own.get(key) for key in ("model", "source")}
 
     if (folder / "recipe.yaml").is_file():
         own = summarise_run(folder, folder.parent)
-        keys = ("verdict", "result", "model", "base_model", "offers_votes")
-        return (
-            entry | {key: own[key] for key in keys} | {"opens": folder.name, "model_stage": summary.get("model_stage")}
-        )
+        keys = ("verdict", "result", "model", "model_stage", "source", "best", "base_model", "offers_votes")
+        return entry | {key: own[key] for key in keys} | {"opens": folder.name}
     if judged := [run for run in runs if run["verdict"]]:
         last = judged[-1]
         entry |= {"verdict": last["verdict"], "result": f"{last['name'].partition('/')[2]}: {last['result']}"}
@@ -142,12 +142,13 @@ def summarise_pipeline(folder: Path) -> Row:
     return entry
 
 
-def _list_stages(folder: Path, status: str) -> list[Row]:
+def _list_stages(folder: Path, status: str, summary: Row) -> list[Row]:
     """Return a pipeline's stages in order. The first unfinished one has the ``status`` of the whole."""
     omitted = read_omitted(folder)
     names = _read_stage_names(folder, (folder / "pipeline.yaml").stat().st_mtime_ns)
+    names = names or sorted(path.parent.name for path in folder.glob("*/recipe.yaml"))
     stages: list[Row] = []
-    for name in names or sorted(path.parent.name for path in folder.glob("*/recipe.yaml")):
+    for name, outcome in describe_stages(folder, summary, names).items():
         path = folder / name
         run = summarise_run(path, folder.parent) if name not in omitted and (path / "recipe.yaml").is_file() else None
         if name in omitted:
@@ -158,14 +159,12 @@ def _list_stages(folder: Path, status: str) -> list[Row]:
             state = "running"
         else:
             state = status if all(stage["status"] in ("finished", "omitted") for stage in stages) else "waiting"
-        note = omitted.get(name) or ((decision := read_decision(path)) and describe_decision(decision))
-        stages.append({"name": name, "status": state, "note": note, "run": run})
+        stages.append({"name": name, "status": state, "run": run, **asdict(outcome)})
     return stages
 
 
 def _summarise_sweep(folder: Path, trials: Sequence[Row]) -> Row:
     summary = read_json(folder / "sweep.json")
-    created = (folder / "plan.json").stat().st_mtime
     best = summary.get("best")
     planned = summary.get("planned")
     num_ended = sum(trial["state"] in ("finished", "pruned", "failed") for trial in summary.get("trials", ()))
@@ -179,8 +178,7 @@ def _summarise_sweep(folder: Path, trials: Sequence[Row]) -> Row:
         folder.name,
         "sweep",
         status,
-        max([created, *(trial["changed"] for trial in trials)]),
-        created=created,
+        min((trial["created"] for trial in trials), default=(folder / "plan.json").stat().st_mtime),
         step=num_ended,
         steps=planned,
         result=best and f"best: {best['run']}, {summary['metric']} {number(best['value'])}",
@@ -229,10 +227,11 @@ def summarise_run(run: Path, folder: Path) -> Row:
     numbers = {name: value for name in KEY_METRICS if (value := finite(latest.get(name))) is not None}
     verdict = describe_verdict(as_mapping(summary.get("verdict"))) if status == "finished" else None
     if verdict:
-        verdict["votes"] = as_text(as_mapping(summary["verdict"].get("votes")).get("text"))
+        votes = Verdict.from_summary(summary).votes
+        verdict["votes"] = votes.text if votes else ""
     latest_result = next((f"{_KEY_METRICS[name]} {number(value)}" for name, value in numbers.items()), None)
-    files = [run / name for name in ("metrics.jsonl", "summary.json", "recipe.yaml")]
-    changed = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
+    # A run has no manifest until it is ready for its first step.
+    created = read_start_time(run) or max((file.stat().st_mtime for file in run.glob("recipe.yaml")), default=0.0)
     seconds = finite(latest.get("seconds"))
     if status == "finished":
         seconds = get_total_seconds(summary) or seconds
@@ -241,13 +240,15 @@ def summarise_run(run: Path, folder: Path) -> Row:
         run.relative_to(folder).as_posix(),
         algorithm,
         status,
-        changed,
-        created=_parse_time(manifest.get("created")) or changed,
+        created,
         step=summary.get("steps", step) if status == "finished" else step,
         steps=manifest.get("steps"),
         seconds=seconds,
         numbers=dict(list(numbers.items())[:3]),
         model=role if (run / "model").is_dir() else None,
+        model_stage=summary.get("model_stage"),
+        source=describe_source(summary),
+        best=_describe_best(run, folder) if status == "finished" else None,
         base_model=as_mapping(recipe.get("model")).get("path"),
         task=_find_task(recipe, folder),
         objective=list(map(as_text, as_list(manifest.get("objective")))),
@@ -257,16 +258,20 @@ def summarise_run(run: Path, folder: Path) -> Row:
     )
 
 
+def _describe_best(run: Path, folder: Path) -> Row | None:
+    """Return the model that a search of the checkpoints has found. It was compared with the start of its own run."""
+    if (best := find_best_run(run)) is None:
+        return None
+    return {
+        "name": best.relative_to(folder).as_posix(),
+        "verdict": describe_verdict(as_mapping(read_json(best / "summary.json").get("verdict"))),
+        "previous_stage": find_previous_stage(best.parent),
+    }
+
+
 def _name_status(stored: str) -> str:
     """A run is stopped whether it was interrupted or killed."""
     return "stopped" if stored == "interrupted" else stored
-
-
-def _parse_time(value: object) -> float | None:
-    try:
-        return datetime.fromisoformat(str(value)).timestamp()
-    except ValueError:
-        return None
 
 
 def read_details(run: Path) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from fairlead.results.report import headline, views
 from fairlead.results.report.overoptimisation_view import check_overoptimisation
 from fairlead.results.report.page import render, write
 from fairlead.results.report.reward import reward_view
+from fairlead.results.report.stages import StageOutcome, describe_source
 from fairlead.results.report.table import build_comparison_tables
 from fairlead.utils.credentials import find_credentials, hide_credentials
 
@@ -75,6 +76,10 @@ def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str,
     reference_origins = {baseline.origin for baseline in baselines.values() if baseline}
     doubts = _collect_doubts(evaluated, baselines)
 
+    results = [run for run in runs if "model_stage" in run.summary]
+    stage_tables = {result.name: views.stage_table(result, runs) for result in results}
+    stage_labels = _label_stages(runs, results, stage_tables)
+
     best = select_best_run(evaluated, baselines, doubts)
     comparisons = _compare_with_baselines(runs, baselines)
     leader = runs[-1]
@@ -84,10 +89,15 @@ def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str,
         comparisons.sort(key=lambda comparison: comparison.run != leader.name)  # The run in the headline comes first.
         metric_charts = views.metric_charts(evaluated, metric)
 
+    # Whatever is opened first shows a model that the user got, and not a stage on the way to it.
+    comparisons.sort(key=lambda comparison: comparison.run in stage_labels)
+    leader = next((result for result in results if views.get_stage_name(leader, result)), leader)
+
     overoptimisation_views = [view for view in map(check_overoptimisation, runs) if view]
     setups = views.group_by_evaluation_settings(runs)
     uncompared = [run for run in runs if not baselines.get(run.name) and run.origin not in reference_origins]
     standalone_views = [view for view in map(views.standalone_view, uncompared) if view]
+    change_views = [views.change_view(comparison, index) for index, comparison in enumerate(comparisons)]
 
     headline_runs = [run for run in runs if run.is_trained] or runs
     summary = headline.headline(headline_runs, baselines, evaluated, best, comparisons, doubts)
@@ -106,8 +116,10 @@ def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str,
         "title": title,
         "facts_line": headline.list_facts(headline_runs),
         "headline": summary,
-        "verdicts": _list_verdicts(runs),
-        "has_result": _is_one_pipeline(runs),
+        "verdicts": sorted(_list_verdicts(runs), key=lambda named: named[0] in stage_labels),
+        "stage_tables": stage_tables,
+        "stage_labels": stage_labels,
+        "sources": {result.name: describe_source(result.summary) for result in results},
         "terms": glossary,
         "figures": figures,
         "remarks": warnings,
@@ -121,8 +133,8 @@ def _build_context(runs: list[Run], title: str, before: str | None) -> dict[str,
         "metric_charts": metric_charts,
         "setups": setups,
         "unevaluated": [run.name for run in runs if run.name not in evaluated_names],
-        "changes": [views.change_view(comparison, index) for index, comparison in enumerate(comparisons)],
-        "alone": standalone_views,
+        "has_changes": bool(change_views),
+        "responses": sorted([*change_views, *standalone_views], key=lambda view: view["run"] in stage_labels),
         "drawn_alone": {view["run"] for view in standalone_views if view["drawn"]},
         "gauges": overoptimisation_views,
         "rewards": [view for view in map(reward_view, runs) if view],
@@ -153,15 +165,21 @@ def _compare_with_baselines(runs: list[Run], baselines: Mapping[str, Run | None]
 
 
 def _list_verdicts(runs: list[Run]) -> list[tuple[str, Row]]:
-    """Return the name and the description of each run that has a verdict. The result of a pipeline comes first."""
-    ordered = sorted(runs, key=lambda run: "model_stage" not in run.summary)
-    described = ((run.name, describe_verdict(as_mapping(run.summary.get("verdict")))) for run in ordered)
+    """Return the name and the description of each run that has a verdict."""
+    described = ((run.name, describe_verdict(as_mapping(run.summary.get("verdict")))) for run in runs)
     return [(name, verdict) for name, verdict in described if verdict]
 
 
-def _is_one_pipeline(runs: list[Run]) -> bool:
-    """Return whether the last run is the result of a pipeline, and all others are its stages."""
-    return "model_stage" in runs[-1].summary and all(run.path.is_relative_to(runs[-1].path) for run in runs)
+def _label_stages(
+    runs: list[Run], results: list[Run], tables: Mapping[str, Mapping[str, StageOutcome]]
+) -> dict[str, str]:
+    """Map the name of each run that is a stage of one of the ``results`` to what became of its model."""
+    labels: dict[str, str] = {}
+    for result in results:
+        for run in runs:
+            if outcome := tables[result.name].get(views.get_stage_name(run, result) or ""):
+                labels[run.name] = f"a stage of {result.name}: {outcome.model[0].lower()}{outcome.model[1:]}"
+    return labels
 
 
 def _has_highlighted_cell(table: Row) -> bool:

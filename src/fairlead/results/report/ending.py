@@ -29,6 +29,7 @@ from fairlead.results.diagnostics.voting import format_vote_command, offers_vote
 from fairlead.results.diagnostics.wording import format_brief_verdict, format_verdict
 from fairlead.results.report.episodes import describe_rates, list_rounds
 from fairlead.results.report.samples import extract_prompts
+from fairlead.results.report.stages import describe_source
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.phases import PREFIX
 from fairlead.utils import system
@@ -133,7 +134,9 @@ def _format_model(run: Run) -> Iterator[str]:
     seconds = get_total_seconds(run.summary) or end["seconds"]
     if stages := as_mapping(run.summary.get("stages")):
         trained = [name for name, each in stages.items() if each["verb"] == "train" and each["status"] != "omitted"]
-        yield f"{run.path}: {', '.join(trained)} in {duration(seconds)}"
+        is_obvious = len(trained) == 1 and not run.is_repaired
+        source = "" if is_obvious else describe_source(run.summary)
+        yield f"{run.path}: {', '.join(trained)} in {duration(seconds)}{source and f'; it delivers {source}'}"
     else:
         yield f"{run.path}: {number(end['steps'])} steps in {duration(seconds)}"
         yield from _format_phases(run)
@@ -255,7 +258,7 @@ def _format_next_commands(run: Run, line_width: int) -> Iterator[str]:
         merged = system.quote(str(run.path.with_name(f"{run.path.name}-merged")))
         commands.append((f"fairlead merge {path} --out {merged}", "merge the adapter into the base model"))
 
-    verdict_command = as_mapping(run.summary.get("verdict")).get("next")
+    verdict_command = Verdict.from_summary(run.summary).next
     commands = [(command, description) for command, description in commands if command != verdict_command]
 
     width = max(len(command) for command, _ in commands)

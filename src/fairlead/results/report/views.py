@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fairlead.results.diagnostics.callers import read_stored_pipeline
 from fairlead.results.diagnostics.comparison import RunComparison
 from fairlead.results.diagnostics.meanings import describe_metric
 from fairlead.results.diagnostics.numbers import choose_decimals, number
@@ -12,7 +13,9 @@ from fairlead.results.report.alarm_rows import get_alarm_details, get_alarm_titl
 from fairlead.results.report.charts import Series
 from fairlead.results.report.main_charts import MAIN_CHARTS, NUM_MAIN_CHARTS
 from fairlead.results.report.page import format_setting
+from fairlead.results.report.run_files import read_checked_responses
 from fairlead.results.report.samples import extract_prompts
+from fairlead.results.report.stages import StageOutcome, describe_stages
 from fairlead.utils.credentials import mask_settings
 
 _MAX_SAMPLES = 12
@@ -81,6 +84,7 @@ def change_view(comparison: RunComparison, index: int) -> Row:
     # Only the leading run lists all prompts, so that a report on many runs stays small.
     has_all = index == 0 and len(comparison.changes) <= _MAX_LISTED_PROMPTS
     return {
+        "run": comparison.run,
         "others": [change for change in comparison.changes if has_all and change.prompt not in shown],
         "comparison": comparison,
         "better": comparison.count(lambda change: change > 0),
@@ -93,14 +97,47 @@ def change_view(comparison: RunComparison, index: int) -> Row:
 
 
 def standalone_view(run: Run) -> Row | None:
-    """Return the responses of a run without a baseline: those of its evaluation, or else its training samples."""
+    """Return the responses of a run without a baseline: those of its evaluation, its check or its training."""
     rows = [row for row in run.responses if row.get("draw", 0) == 0]
-    samples = None if rows else _pair_samples(run.samples)
-    if not rows and samples is None:
+    checked = None if rows else _pair_checked_responses(run)
+    # The previews of a pipeline are those of one stage, whose start is not the user's model.
+    samples = None if rows or checked or run.trained_in != run.path else _pair_samples(run.samples)
+    if not (rows or checked or samples):
         return None
 
     num_hidden = max(0, len(rows) - _MAX_SAMPLES)
-    return {"run": run.name, "rows": rows[:_MAX_SAMPLES], "num_hidden": num_hidden, "drawn": samples}
+    return {
+        "run": run.name,
+        "rows": rows[:_MAX_SAMPLES],
+        "num_hidden": num_hidden,
+        "checked": checked,
+        "drawn": samples,
+    }
+
+
+def _pair_checked_responses(run: Run) -> Row | None:
+    """Pair the responses of the starting model and of the saved one. Those that have changed come first."""
+    before, after = read_checked_responses(run.path)
+    rows = [(prompt, [before[prompt], after[prompt]]) for prompt in after if prompt in before]
+    rows.sort(key=lambda row: row[1][0]["response"] == row[1][1]["response"])
+    return {"titles": ["before", "after"], "rows": rows[:_MAX_SAMPLES]} if rows else None
+
+
+def stage_table(result: Run, runs: list[Run]) -> dict[str, StageOutcome]:
+    """Return what became of each training stage of a pipeline, in their order."""
+    listed = as_mapping(result.summary.get("stages"))
+    names = [name for name, stage in listed.items() if as_mapping(stage).get("verb") == "train"]
+    if not names:  # A pipeline writes its report before it lists its stages.
+        planned = as_mapping(read_stored_pipeline(result.path).get("stages"))
+        names = [name for name, spec in planned.items() if "train" in as_mapping(spec)]
+        names += [name for run in runs if (name := get_stage_name(run, result))]
+    return describe_stages(result.path, result.summary, [*names, result.summary["model_stage"]])
+
+
+def get_stage_name(run: Run, result: Run) -> str | None:
+    """Return the name that a run has within a pipeline's folder, or None if it is not in that folder."""
+    path, home = run.path.resolve(), result.path.resolve()
+    return path.relative_to(home).as_posix() if home in path.parents else None
 
 
 def group_alarms(runs: list[Run]) -> list[Row]:
@@ -241,7 +278,7 @@ def _pair_samples(samples: list[Row]) -> Row | None:
         rows.append((display_text[prompt], responses))
 
     return {
-        "steps": [int(step) for step in steps],
+        "titles": [f"step {number(int(step))}" for step in steps],
         "rows": rows,
         "num_hidden": max(0, len(prompts) - _MAX_SAMPLES),
     }

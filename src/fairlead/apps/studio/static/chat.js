@@ -1,6 +1,7 @@
 // Chat with one model, or with two whose responses are compared. The server keeps the conversation, and the URL names it.
 import { alert, button, element, field, fill, fillIfChanged, form, formValues, formatNumber, guarded, isTyping, labeller, markdown, note, plainText, poll, query, request, row, truncatedBadge } from "./common.js";
 import { withKey } from "./comparison.js";
+import { shortModelName } from "./runs.js";
 
 const create = async (settings, exchanges = []) => (await request("/api/chats", { settings, exchanges })).id;
 
@@ -17,7 +18,8 @@ async function findConversation(models, defaultModel, folder) {
 export async function showChat(view, id, models, signal) {
   const { runs, folder } = await request("/api/runs");
   const namesOf = (role) => runs.filter((run) => run.model === role).map((run) => run.name);
-  id ||= await findConversation(models, namesOf("policy")[0] ?? "", folder);
+  const latest = runs.find((run) => run.model === "policy");
+  id ||= await findConversation(models, latest?.best?.name ?? latest?.name ?? "", folder);
   if (signal.aborted) return;
   history.replaceState(null, "", `#/chat/${id}`);
 
@@ -89,7 +91,7 @@ export async function showChat(view, id, models, signal) {
     if (!isNewExchange) return;
 
     const listed = (await request("/api/chats")).filter((each) => each.title !== null || each.id === id);
-    fill(others, listed.map((each) => element("option", { value: each.id, selected: each.id === id }, each.title === null ? "This conversation" : `${each.model.split("/").at(-1)}: ${each.title}`)));
+    fill(others, listed.map((each) => element("option", { value: each.id, selected: each.id === id }, each.title === null ? "This conversation" : `${shortModelName({ base_model: each.model })}: ${each.title}`)));
   }
 
   const refresh = await poll(`/api/chat?${query({ id })}`, () => (conversation?.is_generating ? 150 : 1500), render, signal);

@@ -1,6 +1,6 @@
 // The comparison of several runs: their verdicts, their responses side by side, their charts and their settings.
 import { seriesColour, swatch } from "./charts.js";
-import { element, fill, fillIfChanged, linkButton, note, poll, query, row, runUrl, section, table } from "./common.js";
+import { capitalise, element, fill, fillIfChanged, linkButton, note, poll, query, row, runUrl, section, table } from "./common.js";
 import { dashboard } from "./dashboard.js";
 import { REFRESH_MILLISECONDS, reportLink } from "./run.js";
 import { chatUrl, shortModelName, statusLabel, verdictBadge } from "./runs.js";
@@ -15,8 +15,8 @@ export async function showComparison(view, names, signal) {
 
     const policies = runs.filter((run) => run.model === "policy").map((run) => run.name);
     fillIfChanged(actions, policies, () => [policies.length === 2 && linkButton("Chat with both", chatUrl(...policies)), reportLink(names)]);
-    fill(results, table(["Run", "Model", "Verdict", "Result"], runs.map((run, index) => [
-      [swatch(seriesColour(index)), element("a", { href: runUrl(run.name) }, run.name)],
+    fill(results, table(["Run", "Starting model", "Verdict", "Result"], runs.map((run, index) => [
+      [swatch(seriesColour(index)), element("a", { href: runUrl(run.name) }, run.name), run.source && note(capitalise(run.source))],
       shortModelName(run),
       verdictBadge(run.verdict) ?? statusLabel(run),
       run.result,
@@ -26,6 +26,7 @@ export async function showComparison(view, names, signal) {
       responses.length ? responseTable(writers, responses) : note("These runs have not responded to any of the same prompts. You can ask two of their models in Chat."),
     ]);
     fillIfChanged(settings, differences, () => (differences.length ? table(["Setting", ...names], differences, "pairs differences") : note("The runs differ in none of the settings that affect a model.")));
-    await board.update(data);
+    // The curves of a pipeline are those of one stage.
+    await board.update({ ...data, runs: runs.map((run) => (run.model_stage ? { ...run, name: `${run.name}/${run.model_stage}` } : run)) });
   }, signal);
 }

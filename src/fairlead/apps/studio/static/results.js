@@ -31,7 +31,8 @@ export async function showResults(view, name, signal) {
 }
 
 function winCard(task, { wins, losses, ties, identical, rate, result, cause, remaining, round, further_votes: furtherVotes, reused_prompts: reused, ...models }) {
-  const [newer, older] = [models.new, models.old].map((path) => shortModelName({ base_model: path }));
+  const shortNames = [models.new, models.old].map((path) => shortModelName({ base_model: path }));
+  const [newer, older] = shortNames[0] === shortNames[1] ? [models.new, models.old] : shortNames;
   const finding = rate === null
     ? `The votes do not show yet which model is better. That takes at least ${plural(furtherVotes, "more vote")}.`
     : [`${newer} wins `, element("b", {}, percent(rate)), " of the comparisons, with a tie as half a win."];

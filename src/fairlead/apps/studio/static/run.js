@@ -39,26 +39,39 @@ function verdictCard(verdict, offer, title = capitalise(verdict.result)) {
     damaged.length > 0 && table(["Prompt", "Before", "After"], damaged.map(({ prompt, before, after }) => [prompt, before, after])),
     verdict.warnings.map((warning) => element("p", {}, element("b", {}, "Warning: "), warning)),
     Boolean(isCommandLeft) && element("p", {}, "Try next: ", element("code", {}, verdict.next)),
-    Boolean(isCommandLeft) && verdict.next.startsWith("fairlead train") && row(linkButton("Start a run with other inputs", "#/new")),
+    Boolean(isCommandLeft) && /^fairlead (train|align) /.test(verdict.next) && row(linkButton("Start a run with other inputs", "#/new")),
     details.length > 0 && element("details", { class: "inner" }, element("summary", {}, "What was measured and checked"), details.map((line) => paragraph(line, { class: "muted" }))),
     buttons.map((each) => row(each)),
   );
 }
 
+// The model that a search of the checkpoints has found. It is a run of its own, whose `verdict` is about its stage alone.
+function bestCard({ name, verdict, previous_stage: previous }) {
+  const start = previous ? `the model of the stage ${previous}, not with yours` : "the starting model";
+  return element("section", { class: "found card" },
+    element("h2", {}, "The model that was found ", element("a", { href: runUrl(name) }, name)),
+    verdict && element("p", {}, verdictBadge(verdict), ` It was compared with ${start}. `, verdict.sentence),
+    paragraph(verdict?.selection),
+    row(linkButton(`Chat with ${name}`, chatUrl(name))),
+  );
+}
+
 function stageTable(run, shown) {
   if (!run.stages?.length) return null;
+  const hasDelivered = run.stages.some((stage) => stage.run && stage.model);
   const rows = run.stages.map((stage) => [
     stage.run ? element("a", { href: runUrl(stage.run.name), "aria-current": stage.run.name === shown?.name && "page" }, stage.name) : stage.name,
     [statusLabel(stage), " ", element("span", { class: "muted" }, stage.run && describeProgress(stage.run))],
-    stage.note ? capitalise(stage.note) : [verdictBadge(stage.run?.verdict), " ", stage.run?.result],
+    ...(hasDelivered ? [stage.run ? stage.model : ""] : []),
+    stage.decision || [verdictBadge(stage.run?.verdict), " ", stage.run?.result],
   ]);
   const trained = run.stages.filter((stage) => stage.run).map((stage) => stage.run.name);
   const charted = shown?.name === run.name ? run.model_stage : shown?.name.slice(run.name.length + 1);
   const isInStage = shown && run.opens === run.name && shown.name !== run.name;
   return [
     element("h2", {}, "Stages"),
-    table(["Stage", "Status", "Result"], rows, "stages"),
-    row(isInStage && linkButton("Back to the result", runUrl(run.name)), trained.length > 1 && linkButton("Compare the stages", `#/compare?${query({ name: trained })}`), charted && note(`The charts are those of ${charted}.`)),
+    table(["Stage", "Status", ...(hasDelivered ? ["Model"] : []), "Compared with its own start"], rows, "stages"),
+    row(isInStage && linkButton("Back to the result", runUrl(run.name)), trained.length > 1 && linkButton("Compare the stages", `#/compare?${query({ name: trained })}`), charted && note(`The charts, samples and settings below are those of ${charted}.`)),
   ];
 }
 
@@ -121,7 +134,7 @@ function detailViewer(name, signal) {
 
 export async function showRun(view, name, signal) {
   const [title, facts, actions] = [element("h1"), element("p", { class: "facts" }), row()];
-  const [error, verdict, examples, takeAway, stages, stageVerdict, details] = Array.from({ length: 7 }, () => element("div"));
+  const [error, verdict, found, examples, takeAway, stages, stageVerdict, details] = Array.from({ length: 8 }, () => element("div"));
   const header = element("div", { class: "page-header" }, element("div", {}, title, facts), actions);
   let viewer = null;
 
@@ -130,33 +143,40 @@ export async function showRun(view, name, signal) {
     const isWhole = shown?.name === run.name || (run.status === "finished" && shown?.name === run.opens);
     const offer = (key) => advice[key] && !isActive(run) && adviceButton(advice[key], shown.name, key, reload);
     // The responses follow the verdict that is about them.
-    fillIfChanged(view, isWhole, () => [header, error, verdict, isWhole && examples, takeAway, stages, stageVerdict, !isWhole && examples, details]);
+    fillIfChanged(view, isWhole, () => [header, error, verdict, found, isWhole && examples, takeAway, stages, stageVerdict, !isWhole && examples, details]);
+
+    const part = shown?.name.slice(run.name.length + 1);
+    const partName = shown && (run.stages?.some(({ name }) => name === part) ? `the stage ${part}` : shown.name);
+    const bests = [...new Map([run.best, shown?.best].filter(Boolean).map((best) => [best.name, best])).values()];
 
     title.textContent = run.name;
     const kind = run.stages ? capitalise(describeKind(run)) : run.algorithm.toUpperCase();
-    const parts = [kind, shortModelName(run), describeProgress(run), !isActive(run) && run.seconds && formatDuration(run.seconds), formatDate(run.created), taskLink(run)];
+    const parts = [kind, shortModelName(run), run.source && `delivers ${run.source}`, describeProgress(run), !isActive(run) && run.seconds && formatDuration(run.seconds), formatDate(run.created), taskLink(run)];
     fill(facts, statusLabel(run), parts.filter(Boolean).map((text) => element("span", {}, text)));
-    fillIfChanged(actions, [run.status, run.model, run.offers_votes, shown?.name, shown?.model], () => [
+    fillIfChanged(actions, [run.status, run.model, run.best?.name, run.offers_votes, shown?.name, shown?.model], () => [
       run.is_round && run.status === "finished"
         ? linkButton("Vote on its comparisons", roundUrl(run.task, run.name), { class: "button main" })
         : run.offers_votes && linkButton("Vote blindly", `#/vote/${encodeURIComponent(run.name)}`),
-      runAction(run, reload) || (shown?.model === "policy" && linkButton("Chat", chatUrl(shown.name))),
+      runAction(run, reload) || (shown?.model === "policy" && linkButton(`Chat with ${partName}`, chatUrl(shown.name))),
+      run.best && !isActive(run) && linkButton("Chat with the run's own model", chatUrl(run.name)),
       shown && reportLink([run.opens ?? shown.name]),
     ]);
     fillIfChanged(error, [run.error, run.is_stored, isActive(run)], () => errorNotice(run, reload));
 
     const hasVerdict = run.verdict && !isActive(run);
-    fillIfChanged(verdict, hasVerdict ? [run.verdict, isWhole && advice] : [run, shown?.result], () => (hasVerdict ? verdictCard(run.verdict, isWhole ? offer : () => null) : progressCard(run, shown)));
+    // A pipeline without a result of its own has the verdict on its last stage.
+    const heading = hasVerdict && run.stages && run.opens !== run.name ? `The stage ${run.opens.slice(run.name.length + 1)} alone: ${run.verdict.result}` : undefined;
+    fillIfChanged(verdict, hasVerdict ? [run.verdict, isWhole && advice] : [run, shown?.result], () => (hasVerdict ? verdictCard(run.verdict, isWhole ? offer : () => null, heading) : progressCard(run, shown)));
+    fillIfChanged(found, bests, () => bests.map(bestCard));
     fillIfChanged(examples, [data.examples, shown?.name], () => data.examples.length > 0 && [
-      element("h2", {}, shown.name === run.name ? "Before and after" : `Before and after the stage ${shown.name.slice(run.name.length + 1)}`),
+      element("h2", {}, shown.name === run.name ? "Before and after" : `Before and after ${partName}`),
       responseTable(["Before", "After"], data.examples),
     ]);
-    // Only a pipeline without a result of its own offers the model of a stage.
-    const saved = !isActive(run) && (run.model ? run : run.status === "finished" && shown?.model && shown);
-    fillIfChanged(takeAway, saved?.name, () => saved && takeAwaySection(saved.name, saved === run ? "Take the model away" : `Take the model of ${saved.name} away`, signal));
+    const models = isActive(run) ? [] : listModels(run, shown, bests);
+    fillIfChanged(takeAway, models, () => models.map(([name, heading]) => takeAwaySection(name, heading, signal)));
     fillIfChanged(stages, [run.stages, shown?.name], () => stageTable(run, shown));
     fillIfChanged(stageVerdict, !isWhole && [shown?.name, shown?.verdict, advice, isActive(run)], () =>
-      !isWhole && shown?.verdict && verdictCard(shown.verdict, offer, `The stage ${shown.name.slice(run.name.length + 1)} alone: ${shown.verdict.result}`));
+      !isWhole && shown?.verdict && verdictCard(shown.verdict, offer, `${partName.replace(/^the /, "The ")} alone: ${shown.verdict.result}`));
 
     if (viewer?.name !== (shown?.name ?? null)) {
       const log = logViewer(run.name);
@@ -165,6 +185,18 @@ export async function showRun(view, name, signal) {
     }
     await viewer.update(data, offer);
   }, signal);
+}
+
+// The name of each model that can be taken away, with the heading of its section. One that a search has found is first.
+function listModels(run, shown, bests) {
+  const models = bests.map(({ name }) => [name, `Take the model away: ${name}, which was found`]);
+  if (run.model) {
+    const which = run.best ? "the run's own model" : run.status !== "finished" && run.source;
+    models.push([run.name, which ? `Take the model away: ${which}` : "Take the model away"]);
+  } else if (run.status === "finished" && shown?.model) {
+    models.push([shown.name, `Take the model of ${shown.name} away`]); // The pipeline has no result of its own.
+  }
+  return models;
 }
 
 function adviceButton({ title, changes }, name, key, refresh) {

@@ -21,10 +21,11 @@ export const describeKind = (run) => (run.is_round ? "round" : run.algorithm);
 export const verdictBadge = (verdict) => verdict && badge(capitalise(verdict.result), verdict.tone);
 export const statusLabel = (run) => element("span", { class: `state ${run.status}` }, capitalise(run.status));
 
-// The last part of a model's path or Hub ID. The `model` folder of a run is named after the run.
+// The last part of a model's path or Hub ID. The folders `model` and `best` of a run are named after the run.
 export function shortModelName(run) {
   if (!run.base_model) return run.algorithm in GROUP_UNITS ? "" : "(no model path)";
-  return String(run.base_model).replace(/[\\/]model$/, "").split(/[\\/]/).filter(Boolean).at(-1) ?? "";
+  const parts = String(run.base_model).replace(/[\\/]model$/, "").split(/[\\/]/).filter(Boolean);
+  return parts.slice(parts.at(-1) === "best" ? -2 : -1).join("/");
 }
 
 export function describeProgress(run) {
@@ -57,6 +58,7 @@ export function runAction(run, refresh) {
     });
   }
   if (run.status !== "finished") return button("Resume", () => send("resume").then(refresh));
+  if (run.best) return linkButton("Chat with the model that was found", chatUrl(run.best.name), { title: run.best.name });
   return run.model === "policy" && linkButton("Chat", chatUrl(run.name));
 }
 
@@ -155,7 +157,7 @@ function runRow(onchange, refresh) {
     date.textContent = formatDate(run.created);
     fill(status, statusLabel(run), note(describeProgress(run)), progressBar(run));
     fill(result, verdictBadge(run.verdict), note(run.error?.split("\n")[0] ?? run.result));
-    fillIfChanged(action, [run.status, run.model], () => runAction(run, refresh));
+    fillIfChanged(action, [run.status, run.model, run.best?.name], () => runAction(run, refresh));
     return node;
   };
 }

@@ -61,7 +61,7 @@ export function sampleBrowser(name) {
   function render() {
     const groups = groupSamples(shown.rows, search.value.trim(), ORDERS[order.value].key);
     const count = groups.reduce((sum, { responses }) => sum + responses.length, 0);
-    const label = (number) => (number ? `Step ${number}` : "Before training");
+    const label = (number) => (number ? `Step ${number}` : shown.previous_stage ? `After the stage ${shown.previous_stage}` : "Before training");
     const showMore = () => {
       numPrompts += PAGE_SIZE;
       render();
