@@ -17,8 +17,7 @@ CONTESTS = [Contest("Why?", "No.", "For a reason."), Contest("How?", "In a way."
 
 
 @pytest.fixture(autouse=True)
-def isolate_cache_and_disable_retries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+def disable_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint, "RETRIES", 0)
 
 
@@ -52,7 +51,7 @@ def test_both_orders_are_judged_and_each_request_is_cached(capsys: pytest.Captur
         assert (
             extract_responses(questions[0]) != extract_responses(questions[1]) and len(questions) == 4
         )  # Equal ones tie.
-        assert Judge(url)(CONTESTS) == results and len(questions) == 4
+        assert judge(CONTESTS) == results and len(questions) == 4
     stderr = capsys.readouterr().err
     assert stderr.count("umpire will judge 2 pairs in both orders: 4 requests") == 1 and "about" in stderr
 
@@ -74,7 +73,7 @@ def test_an_unparseable_reply_is_quoted_in_the_error() -> None:
         Judge(url)(CONTESTS)
 
 
-def test_replies_received_before_a_server_error_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replies_received_before_a_server_error_are_cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint, "DEFAULT_CONCURRENCY", 1)
     remaining = [3]
 
@@ -84,9 +83,9 @@ def test_replies_received_before_a_server_error_are_cached(monkeypatch: pytest.M
 
     with serve_mock_judge(fail_after_limit) as (url, questions):
         with pytest.raises(TrainingError, match=r"HTTP 500.*\nhint: the replies so far are cached; run the same"):
-            Judge(url)(CONTESTS)
+            Judge(url).with_cache(tmp_path / "replies")(CONTESTS)
         before, remaining[0] = len(questions), 99
-        assert [each.win for each in Judge(url)(CONTESTS)] == [1.0, 0.0, 0.5]
+        assert [each.win for each in Judge(url).with_cache(tmp_path / "replies")(CONTESTS)] == [1.0, 0.0, 0.5]
         assert len(questions) - before == 4 - 3
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 
 import pytest
 from tests.evaluation.judges import FILTERED, make_completion, serve_mock_api
@@ -13,8 +14,7 @@ from fairlead.rollout.endpoint import Endpoint, Failure
 
 
 @pytest.fixture(autouse=True)
-def isolated(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+def isolated(monkeypatch):
     monkeypatch.delenv("FAIRLEAD_JUDGE_KEY", raising=False)
     monkeypatch.setattr(endpoint, "RETRIES", 0)
     monkeypatch.setattr(endpoint, "RATE_LIMIT_PAUSE", 0.002)
@@ -24,13 +24,17 @@ def error(message, status=400, code=None):
     return status, {"error": {"message": message, "code": code}}
 
 
-def test_replies_keep_their_order_and_each_question_is_paid_for_once():
+def test_replies_keep_their_order_and_each_question_is_paid_for_once(tmp_path):
     with serve_mock_api(lambda request: request.question.upper()) as (url, requests):
-        assert Endpoint(url).cost(["a" * 40, "b" * 40, "a" * 40], 8) == (2, 20)
-        assert Endpoint(url).replies(["a", "b", "a"], longest=8) == ["A", "B", "A"]
-        assert Endpoint(url).replies(["b", "c"], longest=8) == ["B", "C"]
-        assert Endpoint(url).cost(["a", "b", "c"], 8) == (0, 0)
-        assert Endpoint(url, "another").cost(["a"], 8) == (1, 0)
+        connect = partial(Endpoint, url, cache_file=tmp_path / "replies")
+        assert connect().cost(["a" * 40, "b" * 40, "a" * 40], 8) == (2, 20)
+        assert connect().replies(["a", "b", "a"], longest=8) == ["A", "B", "A"]
+        with (tmp_path / "replies").open("a") as file:
+            file.write('\n{"half a li')
+        assert connect().replies(["b", "c"], longest=8) == ["B", "C"]
+        assert connect().cost(["a", "b", "c"], 8) == (0, 0)
+        assert connect("another").cost(["a"], 8) == (1, 0)
+        assert Endpoint(url).cost(["a"], 8) == (1, 0)
     assert sorted(request.question for request in requests) == ["a", "b", "c"]
     assert {key: requests[0].body[key] for key in ("model", "temperature", "max_tokens")} == {
         "model": "umpire",
@@ -166,7 +170,7 @@ def test_an_exhausted_quota_or_an_endless_rate_limit_stops(monkeypatch):
     monkeypatch.setattr(endpoint, "RATE_LIMIT_PATIENCE", 0.05)
     with (
         serve_mock_api(lambda _: 429) as (url, _),
-        pytest.raises(TrainingError, match=r"HTTP 429.*\nhint: the replies so"),
+        pytest.raises(TrainingError, match=r"HTTP 429.*\nhint: check the judge"),
     ):
         Endpoint(url).replies(["q"], longest=8)
 

@@ -7,23 +7,23 @@ import hashlib
 import json
 import os
 import re
-import sqlite3
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor, as_completed
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from enum import Enum
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 from fairlead.errors import ConfigError, TrainingError, describe_error
 from fairlead.images.markers import MARKER, split_parts
 from fairlead.images.store import SENT_SIZE, to_data_url
+from fairlead.rollout.reply_cache import ReplyCache
 from fairlead.types import ShowProgress, no_progress
 from fairlead.utils import messages
-from fairlead.utils.files import get_cache_folder
 
 if TYPE_CHECKING:
     from openai import OpenAI
@@ -64,9 +64,14 @@ class _Completion(NamedTuple):
 
 
 class Endpoint:
-    """A chat model at a URL that ends in /v1, or at the URL of an Azure deployment with its api-version."""
+    """A chat model at a URL that ends in /v1, or at the URL of an Azure deployment with its api-version.
 
-    def __init__(self, url: str, model: str | None = None, *, concurrency: int | None = None) -> None:
+    ``cache_file`` keeps the replies for the run or the output that they belong to.
+    """
+
+    def __init__(
+        self, url: str, model: str | None = None, *, concurrency: int | None = None, cache_file: Path | None = None
+    ) -> None:
         if not re.match(r"https?://[^/?:]", url, re.I) or url.count("[") != url.count("]"):
             raise ConfigError(f"the judge must be a URL, got {url!r}", hint="for example, http://127.0.0.1:8000/v1")
         parts = urlsplit(url)
@@ -75,6 +80,7 @@ class Endpoint:
         self._host = parts.hostname or ""
         self._model = model or self._url.partition("/deployments/")[2] or None
         self._throttle = _Throttle(concurrency or DEFAULT_CONCURRENCY)
+        self.cache = ReplyCache(cache_file)
         # These three adapt to the server's responses.
         self._limit_name = "max_tokens"
         self._sets_temperature = True
@@ -123,10 +129,7 @@ class Endpoint:
         def ask(question: str) -> str | Failure:
             reply = self._ask(client, question, longest)
             if isinstance(reply, str) and is_usable(reply):
-                with _open_cache() as cache:
-                    cache.execute(
-                        "insert or replace into complete_replies values (?, ?)", [self._hash(question), reply]
-                    )
+                self.cache.add(self._hash(question), reply)
             return reply
 
         self._throttle.cancelled.clear()
@@ -278,14 +281,13 @@ class Endpoint:
             ) from error
 
     def _build_error(self, problem: str, hint: str | None = None) -> TrainingError:
-        hint = hint or "the replies so far are cached; run the same command again to resume"
-        return TrainingError(f"the judge {self._url} {problem}", hint)
+        if hint is None and self.cache.file is not None:
+            hint = "the replies so far are cached; run the same command again to resume"
+        return TrainingError(f"the judge {self._url} {problem}", hint or "check the judge's server")
 
     def _read_cached(self, questions: Sequence[str]) -> dict[str, str]:
-        query = "select reply from complete_replies where question = ?"
-        keys = {question: self._hash(question) for question in questions}
-        with _open_cache() as cache:
-            return {question: row[0] for question, key in keys.items() for row in cache.execute(query, [key])}
+        replies = {question: self.cache.get(self._hash(question)) for question in questions}
+        return {question: reply for question, reply in replies.items() if reply is not None}
 
     def _hash(self, question: str) -> str:
         return hashlib.sha256(json.dumps([self._url, self.model, question]).encode()).hexdigest()
@@ -349,13 +351,3 @@ def _read_completion(body: dict[str, Any]) -> _Completion:
     usage = (body.get("usage") or {}).get("completion_tokens_details") or {}
     reasoning = message.get("reasoning_content") or message.get("reasoning") or usage.get("reasoning_tokens")
     return _Completion(text, choice.get("finish_reason"), bool(reasoning) or "<think>" in text)
-
-
-@contextmanager
-def _open_cache() -> Iterator[sqlite3.Connection]:
-    folder = get_cache_folder("judge")
-    folder.mkdir(parents=True, exist_ok=True)
-    with closing(sqlite3.connect(folder / "replies.sqlite", timeout=60, isolation_level=None)) as cache:
-        # The file may also have a table `replies`. It is ignored because its rows may be truncated.
-        cache.execute("create table if not exists complete_replies (question text primary key, reply text not null)")
-        yield cache

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
 from string import Template
 
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.rollout.endpoint import Endpoint, Failure
+from fairlead.rollout.reply_cache import ReplyCache
 from fairlead.rollout.rewards.judge import read_rubric
 from fairlead.types import Conversation, ShowProgress, no_progress
 from fairlead.utils import messages
@@ -98,6 +100,13 @@ class Judge:
     def name(self) -> str:
         return self._endpoint.model
 
+    def with_cache(self, file: Path | None) -> Judge:
+        """Return a copy that knows only the replies in ``file``, and adds its own to it."""
+        judge = copy(self)
+        judge._endpoint = copy(self._endpoint)
+        judge._endpoint.cache = ReplyCache(file)
+        return judge
+
     def __call__(self, contests: Sequence[Contest], *, progress: ShowProgress = no_progress) -> list[ContestResult]:
         """Log the estimated cost, then return a verdict for each contest. Identical responses tie without a request.
 
@@ -138,6 +147,7 @@ class Judge:
         reasons = self._endpoint.describe_failures(unusable)
         problem = f"{self.name} gave no verdict on {num_missing} of {total} pairs ({reasons})"
         if num_missing - num_rejected >= MAX_MISSING_VERDICTS * (total - num_rejected):
+            self._endpoint.cache.clear()  # The user may now serve a better judge under the same name.
             hint = "check the judge's server, or use a larger judge; its replies must end with A, B or TIE"
             raise TrainingError(problem, hint)
         messages.warn(f"warning: {problem}; they are left out")

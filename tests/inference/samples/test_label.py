@@ -9,14 +9,13 @@ from tests.end_to_end.rows import write_jsonl_rows
 from tests.evaluation.judges import FILTERED, extract_responses, prefer_shorter, serve_mock_judge
 
 from fairlead.data.records import load_records
-from fairlead.errors import ConfigError, DataError
+from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.inference.samples.label import label
 from fairlead.types import Preference
 
 
 @pytest.fixture(autouse=True)
 def isolated(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
 
 
@@ -52,6 +51,36 @@ def test_only_pairs_with_the_same_winner_in_both_orders_are_written(tmp_path):
     with serve_mock_judge(judge) as (url, _):
         result = label(write_samples(tmp_path / "samples.jsonl", **responses), judge=url, out="pairs.jsonl")
     assert (result["pairs"], result["dropped"]) == (1, {"tie": 1, "the orders disagree": 1, "no verdict": 1})
+
+
+def test_another_judge_at_the_same_url_gives_its_own_labels(tmp_path):
+    def judge(question):
+        return "A" if extract_responses(question)[0] == favourite else "B"
+
+    samples = write_samples(tmp_path / "samples.jsonl", why=["Wren.", "Crow."])
+    with serve_mock_judge(judge) as (url, _):
+        for favourite in ("Wren.", "Crow."):
+            label(samples, judge=url, out="pairs.jsonl")
+            assert json.loads((tmp_path / "pairs.jsonl").read_text())["chosen"] == favourite
+            (tmp_path / "pairs.jsonl").unlink()
+    assert [file.name for file in tmp_path.iterdir()] == ["samples.jsonl"]
+
+
+@pytest.mark.parametrize(("failure", "num_repeated"), [(401, 2), ("Hm.", 4)])
+def test_replies_outlast_a_server_error_but_not_a_judge_without_verdicts(tmp_path, monkeypatch, failure, num_repeated):
+    monkeypatch.setattr("fairlead.rollout.endpoint.DEFAULT_CONCURRENCY", 1)
+    samples = write_samples(tmp_path / "samples.jsonl", why=["No.", "For a reason."], how=["In a way.", "So."])
+    is_broken = True
+    with serve_mock_judge(lambda text: failure if is_broken and "So." in text else prefer_shorter(text)) as (
+        url,
+        asked,
+    ):
+        with pytest.raises(TrainingError):
+            label(samples, judge=url, out="pairs.jsonl")
+        is_broken = False
+        asked.clear()
+        assert label(samples, judge=url, out="pairs.jsonl")["pairs"] == 2
+    assert len(asked) == num_repeated
 
 
 def test_rows_with_two_responses_are_labelled(tmp_path):

@@ -24,8 +24,7 @@ from fairlead.types import Episode, Prompt, Rollout
 
 
 @pytest.fixture(autouse=True)
-def isolated(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+def isolated(monkeypatch):
     monkeypatch.setattr(endpoint, "RETRIES", 0)
 
 
@@ -206,8 +205,9 @@ def build_groups(groups):
 def test_a_group_is_ranked_in_one_request_and_each_response_gets_its_own_rating():
     rollouts = build_groups({"why?": "3913", "how?": "2222", "who?": "54"})
     with serve_mock_judge(rate_as_written) as (url, questions):
-        scores = rank_in_groups(open_judge(url, rank=True), 4)(rollouts)
-        assert rank_in_groups(open_judge(url, rank=True), 4)(rollouts) == scores
+        judge = open_judge(url, rank=True)
+        scores = rank_in_groups(judge, 4)(rollouts)
+        assert rank_in_groups(judge, 4)(rollouts) == scores
     assert scores.values == tuple(float(each.text) for each in rollouts)
     assert sorted(sorted(list_shown(question)) for question in questions) == [[], ["1", "3", "9"], ["4", "5"]]
 

@@ -16,6 +16,7 @@ from fairlead.evaluation.responses import as_text
 from fairlead.inference.samples.settings import require_jsonl
 from fairlead.results.tracking import ProgressLines
 from fairlead.rollout.pairwise_judge import Contest, Judge
+from fairlead.rollout.reply_cache import keep_replies_until_done
 
 
 def label(
@@ -42,9 +43,13 @@ def label(
             f"{file} has no prompt with two responses", hint="create them with `fairlead generate --samples 2`"
         )
     contests = [Contest(as_text(prompt), first["text"], second["text"]) for prompt, (first, second) in pairs]
+    with keep_replies_until_done(out) as cache:
+        model = model.with_cache(cache)
+        verdicts = model(contests, progress=ProgressLines())
+
     rows = list[dict[str, Any]]()
     dropped = Counter[str]()
-    for (prompt, pair), verdict in zip(pairs, model(contests, progress=ProgressLines()), strict=True):
+    for (prompt, pair), verdict in zip(pairs, verdicts, strict=True):
         if verdict.win is None:
             dropped["no verdict"] += 1
             continue

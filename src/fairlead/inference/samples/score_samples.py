@@ -20,6 +20,7 @@ from fairlead.errors import DataError
 from fairlead.inference.samples.settings import Settings, parse_command_settings, require_jsonl
 from fairlead.models.loading.load import load_tokenizer, read_meta, train_tokenizer
 from fairlead.rollout.filters import FilterSettings, check_empty_prompts, open_filter
+from fairlead.rollout.reply_cache import keep_replies_until_done
 from fairlead.rollout.rewards import model_paths, open_reward
 from fairlead.rollout.rewards.load import check_prompts
 from fairlead.rollout.rewards.settings import RewardLike, describe_reward
@@ -75,9 +76,10 @@ def score_samples(
         rollouts, reasons = response_filter(rollouts)
     is_kept = torch.tensor([reason is None for reason in reasons])
     check_empty_prompts(is_kept, count_samples_per_prompt(rows), filters, compute_discard_rates(reasons))
-    opened = open_reward(reward, renderer, device=pick_device(recipe.model.device))
-    check_prompts(opened, [rollout.prompt for rollout in rollouts])
-    scores = score_kept(opened, rollouts, reasons)
+    with keep_replies_until_done(out) as cache:
+        opened = open_reward(reward, renderer, device=pick_device(recipe.model.device), judge_cache=cache)
+        check_prompts(opened, [rollout.prompt for rollout in rollouts])
+        scores = score_kept(opened, rollouts, reasons)
     scored = list(build_scored_rows(rows, rollouts, scores, reasons))
     values = [row["score"] for row in scored if row["score"] is not None]
     if not values:

@@ -70,13 +70,13 @@ class JudgeReward:
     A response that the judge fails to score is listed in `Scores.missing` and gets the mean score of its prompt.
     """
 
-    def __init__(self, source: JudgeSource, renderer: Renderer) -> None:
+    def __init__(self, source: JudgeSource, renderer: Renderer, cache_file: Path | None = None) -> None:
         self.name = source.called
         self.max_score = source.max_score
         self.ranks_groups = source.rank
         self._renderer = renderer
         self.rubric = read_rubric(source.rubric)
-        self.endpoint = Endpoint(source.judge, source.model, concurrency=source.concurrency)
+        self.endpoint = Endpoint(source.judge, source.model, concurrency=source.concurrency, cache_file=cache_file)
 
     def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
         return self.score_others(rollouts, {})

@@ -39,7 +39,6 @@ from fairlead.rollout.rewards.settings import (
     ObjectSource,
     RewardLike,
     RuleSource,
-    Spec,
     UrlSource,
     describe_reward,
     is_learned,
@@ -57,6 +56,7 @@ def open_reward(
     device: torch.device,
     models: Models | None = None,
     get_state: Callable[[], Any] | None = None,
+    judge_cache: Path | None = None,
 ) -> Reward:
     """Load a reward from a `RewardSource`, a function or a loaded model, or from a list of these.
 
@@ -64,6 +64,7 @@ def open_reward(
         renderer: the policy's renderer, which turns prompts into text.
         models: the policy's models. A reward adapter can share their base model.
         get_state: returns the ``trainer_state`` that is passed to TRL reward functions.
+        judge_cache: the file in which an LLM judge keeps its replies.
 
     Raises:
         ConfigError, ModelError: if a source cannot be loaded.
@@ -71,7 +72,12 @@ def open_reward(
     specs = sources(source)
     if not specs:
         raise ConfigError(f"the list of rewards is empty: {source!r}", hint="pass at least one reward")
-    rewards = [_load_source(spec, renderer, device, models, get_state) for spec in specs]
+    rewards = [
+        JudgeReward(spec, renderer, judge_cache)
+        if isinstance(spec, JudgeSource)
+        else _load_source(spec, renderer, device, models, get_state)
+        for spec in specs
+    ]
     for reward in rewards:
         for model in reward.members if isinstance(reward, EnsembleReward) else [reward]:
             if isinstance(model, ModelReward | LoadedReward):
@@ -81,15 +87,13 @@ def open_reward(
 
 
 def _load_source(
-    source: Spec | Callable[..., Any],
+    source: ModelSource | FunctionSource | RuleSource | UrlSource | Callable[..., Any],
     renderer: Renderer,
     device: torch.device,
     models: Models | None,
     get_state: Callable[[], Any] | None,
 ) -> Reward:
     match source:
-        case JudgeSource():
-            return JudgeReward(source, renderer)
         case LoadedReward() | EnvironmentReward():
             return source
         case torch.nn.Module() if hasattr(source, "config"):

@@ -9,6 +9,7 @@ from fairlead.algorithms.shared.online.reward_check import add_reward_check
 from fairlead.algorithms.shared.servers import open_servers
 from fairlead.data.lazy import concatenate
 from fairlead.errors import ConfigError
+from fairlead.rollout import reply_cache
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.filters import FilterSettings, ResponseFilter, open_filter
 from fairlead.rollout.rewards import open_reward, sources
@@ -83,4 +84,11 @@ def _load_eval_rewards(stage: RunContext[SamplingSettings]) -> dict[str, Reward]
 
 def _load_reward(stage: RunContext[SamplingSettings], source: RewardLike) -> Reward:
     models = stage.models
-    return open_reward(source, stage.renderer, device=models.device, models=models, get_state=stage.get_trainer_state)
+    return open_reward(
+        source,
+        stage.renderer,
+        device=models.device,
+        models=models,
+        get_state=stage.get_trainer_state,
+        judge_cache=stage.folder / reply_cache.FILE_NAME,
+    )
