@@ -1,6 +1,7 @@
 """The routes of the Chat page."""
 
 import threading
+from pathlib import Path
 
 import pytest
 from tests.apps.studio.owner import Owner
@@ -48,6 +49,19 @@ def test_a_model_that_is_replaced_under_its_name_is_loaded_again(owner, tmp_path
     (tmp_path / "policy").unlink()
     (tmp_path / "policy").symlink_to(replacement)
     assert read_response("policy") == expected
+
+
+def test_a_reward_model_that_is_replaced_under_its_name_is_loaded_again(owner, tmp_path, monkeypatch):
+    def load_scorer(name, *_):
+        score = float(Path(name, "model.safetensors").read_text())
+        return lambda _: score
+
+    monkeypatch.setattr("fairlead.inference.chat.session.load_scorer", load_scorer)
+    (tmp_path / "reward").mkdir()
+    (tmp_path / "reward/config.json").write_text("{}")
+    for score in (1, 20):
+        (tmp_path / "reward/model.safetensors").write_text(str(score))
+        assert ask(owner, reward=str(tmp_path / "reward"))[1]["responses"][0]["score"] == score
 
 
 def test_insufficient_memory_for_a_second_model_is_reported(owner, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -132,7 +133,8 @@ class ChatWorker:
         if not request.reward:
             self._score = None
             return
-        scored_by = (request.reward, _find_fingerprint(request.reward), request.models[0])
+        fingerprint = _find_fingerprint(request.reward) if os.path.exists(request.reward) else None  # A rule has none.
+        scored_by = (request.reward, fingerprint, request.models[0])
         if self._score is None or self._scored_by != scored_by:
             self._score = load_scorer(request.reward, self._sessions[request.models[0]], device)
             self._scored_by = scored_by

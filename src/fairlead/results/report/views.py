@@ -13,7 +13,7 @@ from fairlead.results.report.alarm_rows import get_alarm_details, get_alarm_titl
 from fairlead.results.report.charts import Series
 from fairlead.results.report.main_charts import MAIN_CHARTS, NUM_MAIN_CHARTS
 from fairlead.results.report.page import format_setting
-from fairlead.results.report.run_files import read_checked_responses
+from fairlead.results.report.run_files import read_checked_responses, read_recipe
 from fairlead.results.report.samples import extract_prompts
 from fairlead.results.report.stages import StageOutcome, describe_stages
 from fairlead.utils.credentials import mask_settings
@@ -100,8 +100,7 @@ def standalone_view(run: Run) -> Row | None:
     """Return the responses of a run without a baseline: those of its evaluation, its check or its training."""
     rows = [row for row in run.responses if row.get("draw", 0) == 0]
     checked = None if rows else _pair_checked_responses(run)
-    # The previews of a pipeline are those of one stage, whose start is not the user's model.
-    samples = None if rows or checked or run.trained_in != run.path else _pair_samples(run.samples)
+    samples = None if rows or checked else _pair_samples(_list_previews(run))
     if not (rows or checked or samples):
         return None
 
@@ -113,6 +112,16 @@ def standalone_view(run: Run) -> Row | None:
         "checked": checked,
         "drawn": samples,
     }
+
+
+def _list_previews(run: Run) -> list[Row]:
+    """A pipeline has the previews of one stage. They count only as far as they are from its start or its model."""
+    if run.is_repaired:
+        return []
+    starts = [as_mapping(recipe.get("model")).get("path") for recipe in (run.recipe, read_recipe(run.trained_in))]
+    if starts[0] == starts[1]:
+        return run.samples
+    return [row for row in run.samples if row.get("step") == run.samples[-1].get("step") != 0]
 
 
 def _pair_checked_responses(run: Run) -> Row | None:

@@ -16,10 +16,10 @@ export async function showComparison(view, names, signal) {
     const policies = runs.filter((run) => run.model === "policy").map((run) => run.name);
     fillIfChanged(actions, policies, () => [policies.length === 2 && linkButton("Chat with both", chatUrl(...policies)), reportLink(names)]);
     fill(results, table(["Run", "Starting model", "Verdict", "Result"], runs.map((run, index) => [
-      [swatch(seriesColour(index)), element("a", { href: runUrl(run.name) }, run.name), run.source && note(capitalise(run.source))],
+      [swatch(seriesColour(index)), element("a", { href: runUrl(run.name) }, run.name)],
       shortModelName(run),
       verdictBadge(run.verdict) ?? statusLabel(run),
-      run.result,
+      [run.result, run.source && note(capitalise(run.source))],
     ])));
     fillIfChanged(answers, responses, () => writers.length > 0 && [
       element("h2", {}, "Responses"),

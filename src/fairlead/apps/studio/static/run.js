@@ -47,10 +47,12 @@ function verdictCard(verdict, offer, title = capitalise(verdict.result)) {
 
 // The model that a search of the checkpoints has found. It is a run of its own, whose `verdict` is about its stage alone.
 function bestCard({ name, verdict, previous_stage: previous }) {
-  const start = previous ? `the model of the stage ${previous}, not with yours` : "the starting model";
+  const comparison = verdict && (previous
+    ? `Compared with the stage ${previous}, and not with your model, its verdict is: ${verdict.result}.`
+    : [verdictBadge(verdict), " compared with the starting model."]);
   return element("section", { class: "found card" },
-    element("h2", {}, "The model that was found ", element("a", { href: runUrl(name) }, name)),
-    verdict && element("p", {}, verdictBadge(verdict), ` It was compared with ${start}. `, verdict.sentence),
+    element("h2", {}, "The model that was found: ", element("a", { href: runUrl(name) }, name)),
+    verdict && element("p", {}, comparison, " ", verdict.sentence),
     paragraph(verdict?.selection),
     row(linkButton(`Chat with ${name}`, chatUrl(name))),
   );
@@ -134,7 +136,7 @@ function detailViewer(name, signal) {
 
 export async function showRun(view, name, signal) {
   const [title, facts, actions] = [element("h1"), element("p", { class: "facts" }), row()];
-  const [error, verdict, found, examples, takeAway, stages, stageVerdict, details] = Array.from({ length: 8 }, () => element("div"));
+  const [error, verdict, found, examples, takeAway, stages, stageVerdict, foundInStage, details] = Array.from({ length: 9 }, () => element("div"));
   const header = element("div", { class: "page-header" }, element("div", {}, title, facts), actions);
   let viewer = null;
 
@@ -143,11 +145,11 @@ export async function showRun(view, name, signal) {
     const isWhole = shown?.name === run.name || (run.status === "finished" && shown?.name === run.opens);
     const offer = (key) => advice[key] && !isActive(run) && adviceButton(advice[key], shown.name, key, reload);
     // The responses follow the verdict that is about them.
-    fillIfChanged(view, isWhole, () => [header, error, verdict, found, isWhole && examples, takeAway, stages, stageVerdict, !isWhole && examples, details]);
+    fillIfChanged(view, isWhole, () => [header, error, verdict, found, isWhole && examples, takeAway, stages, stageVerdict, foundInStage, !isWhole && examples, details]);
 
     const part = shown?.name.slice(run.name.length + 1);
     const partName = shown && (run.stages?.some(({ name }) => name === part) ? `the stage ${part}` : shown.name);
-    const bests = [...new Map([run.best, shown?.best].filter(Boolean).map((best) => [best.name, best])).values()];
+    const stageBest = shown?.best?.name !== run.best?.name && shown?.best;
 
     title.textContent = run.name;
     const kind = run.stages ? capitalise(describeKind(run)) : run.algorithm.toUpperCase();
@@ -167,12 +169,13 @@ export async function showRun(view, name, signal) {
     // A pipeline without a result of its own has the verdict on its last stage.
     const heading = hasVerdict && run.stages && run.opens !== run.name ? `The stage ${run.opens.slice(run.name.length + 1)} alone: ${run.verdict.result}` : undefined;
     fillIfChanged(verdict, hasVerdict ? [run.verdict, isWhole && advice] : [run, shown?.result], () => (hasVerdict ? verdictCard(run.verdict, isWhole ? offer : () => null, heading) : progressCard(run, shown)));
-    fillIfChanged(found, bests, () => bests.map(bestCard));
-    fillIfChanged(examples, [data.examples, shown?.name], () => data.examples.length > 0 && [
-      element("h2", {}, shown.name === run.name ? "Before and after" : `Before and after ${partName}`),
+    fillIfChanged(found, run.best, () => run.best && bestCard(run.best));
+    fillIfChanged(foundInStage, stageBest, () => stageBest && bestCard(stageBest));
+    fillIfChanged(examples, [data.examples, shown?.name, run.best?.name], () => data.examples.length > 0 && [
+      element("h2", {}, shown.name === run.name ? `Before and after${run.best ? ": the run's own model" : ""}` : `Before and after ${partName}`),
       responseTable(["Before", "After"], data.examples),
     ]);
-    const models = isActive(run) ? [] : listModels(run, shown, bests);
+    const models = isActive(run) ? [] : listModels(run, shown, [run.best, stageBest].filter(Boolean));
     fillIfChanged(takeAway, models, () => models.map(([name, heading]) => takeAwaySection(name, heading, signal)));
     fillIfChanged(stages, [run.stages, shown?.name], () => stageTable(run, shown));
     fillIfChanged(stageVerdict, !isWhole && [shown?.name, shown?.verdict, advice, isActive(run)], () =>
@@ -191,7 +194,7 @@ export async function showRun(view, name, signal) {
 function listModels(run, shown, bests) {
   const models = bests.map(({ name }) => [name, `Take the model away: ${name}, which was found`]);
   if (run.model) {
-    const which = run.best ? "the run's own model" : run.status !== "finished" && run.source;
+    const which = bests.length ? "the run's own model" : run.status !== "finished" && run.source;
     models.push([run.name, which ? `Take the model away: ${which}` : "Take the model away"]);
   } else if (run.status === "finished" && shown?.model) {
     models.push([shown.name, `Take the model of ${shown.name} away`]); // The pipeline has no result of its own.
