@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 import typer
-from tests.apps.align.files import COLD, KIND, prefer_kind, save_model, write_rows
+from tests.apps.align.files import COLD, KIND, LEARNS, prefer_kind, save_model, write_rows
+from tests.apps.align.test_repair import MORE, SCRIPT
+from tests.scripted import save_scripted_model
 from typer.testing import CliRunner
 
 import fairlead
@@ -65,8 +67,9 @@ def test_the_settings_and_the_next_command_of_a_verdict_can_be_pasted(command, f
     assert count_steps(second) == 4
 
     program, *words = system.split_command(verdict.next)
-    assert (program, words[0]) == ("fairlead", "train")
-    run_command(*words, "train.steps=3", "run.name=next")  # The suggested 60 steps would only take longer.
+    assert (program, words[0]) == ("fairlead", command[0]) and words[-1].endswith("train.steps=60")
+    run_command(*words[:-1], words[-1].replace("60", "3"), "run.name=next")  # 60 steps would only take longer.
+    assert count_steps("runs/next") == 3
 
 
 def test_a_pipeline_gets_the_setting_of_its_stage():
@@ -77,6 +80,22 @@ def test_a_pipeline_gets_the_setting_of_its_stage():
     settings = re.search(r"set (.*)\.$", read_verdict("runs/pipeline/tune").limit)[1]
     fairlead.run_pipeline(pipeline, system.split_command(settings))
     assert count_steps("runs/pipeline/tune") == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_align", [True, False], ids=["align", "pipeline"])
+def test_the_suggested_run_after_a_damaged_first_stage_is_compared_with_the_users_model(is_align):
+    save_scripted_model(Path("loop"), SCRIPT)
+    write_rows(Path("rows.jsonl"), lambda _: {"chosen": KIND + MORE, "rejected": COLD})
+    settings = LEARNS | {"model.path": "loop", "data.path": "rows.jsonl", "optim.learning_rate": 0.005}
+    plan = fairlead.align(settings | {"method": "dpo", "sft": True}, dry_run=not is_align).plan
+    if not is_align:
+        fairlead.run_pipeline({key: value for key, value in plan.items() if key != "about"})
+    assert read_verdict("runs/align").result is Result.DAMAGED
+
+    run_command(*system.split_command(suggest_retry(read_run(Path("runs/align/dpo")), {"train.steps": 2}))[1:])
+    assert count_steps("runs/align-2/dpo") == 2 and read_run(Path("runs/align-2")).recipe["model"]["path"] == "loop"
+    assert read_verdict("runs/align-2").result is Result.DAMAGED
 
 
 def test_a_call_with_objects_gets_settings_for_the_same_call():
