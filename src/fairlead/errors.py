@@ -8,6 +8,7 @@ FairleadError           1
 ├── CheckpointError     6   a checkpoint is damaged, has another format version, or cannot be written
 ├── RunError            7   a run directory is missing, cannot be written, or belongs to another recipe
 ├── RanksError          8   another process of the run failed, died or hangs
+├── NoGain              9   with --require-gain, the verdict is neither improved nor specialised
 └── Interrupted       130   the user stopped the run (SIGINT); it can be resumed
     └── Terminated    143   the system stopped the run (SIGTERM); it can be resumed
 """
@@ -64,6 +65,10 @@ class RunError(FairleadError):
 
 class RanksError(FairleadError):
     exit_code = 8
+
+
+class NoGain(FairleadError):
+    exit_code = 9
 
 
 class Interrupted(FairleadError):

@@ -69,7 +69,7 @@ def test_the_metric_is_the_first_line_sees_only_held_out_prompts_and_changes_no_
 def test_a_better_objective_is_not_improved_if_the_metric_did_not_rise(metric, expected):
     result = train(metric)
 
-    assert result.verdict["after"] == 1 and result.verdict["result"] == expected
+    assert result.verdict["training_objective"]["after"] == 1 and result.verdict["result"] == expected
     assert "Example: (fails " in format_verdict(result.verdict) and f"after: {KIND}" in format_verdict(result.verdict)
 
 

@@ -165,13 +165,13 @@ class TrainingRun:
         earlier_seconds = self._clock.seconds
         status = "failed"
         stop_reason = ""
-        verdict = None
+        judgement: Row = {}
         try:
             self._run_loop(observers, is_resumed=is_resumed)
             stop_reason = self._end_training()
             devices.RELEASABLE.add(self._optimizer)  # The check and the judge may need its memory.
-            verdict = ending.save_model()
-            messages.record(format_verdict(verdict))
+            judgement = ending.save_model()
+            messages.record(format_verdict(judgement["verdict"]))
             status = "finished"
         except (KeyboardInterrupt, Interrupted):
             status = "interrupted"
@@ -181,7 +181,7 @@ class TrainingRun:
                 observer.close()
             if (images := self._stage.models.images) is not None:
                 images.prefetch(())  # An interrupted process would wait for the photos of the next step.
-            summary = self._write_summary(status, stop_reason, verdict, earlier_seconds)
+            summary = self._write_summary(status, stop_reason, judgement, earlier_seconds)
 
         if "salvage" not in summary["verdict"]:  # That command searches them.
             self._candidates.remove()
@@ -189,14 +189,13 @@ class TrainingRun:
             shutil.rmtree(self._directory.snapshots, ignore_errors=True)
         return summary
 
-    def _write_summary(self, status: str, stop_reason: str, verdict: Row | None, earlier_seconds: float) -> Row:
+    def _write_summary(self, status: str, stop_reason: str, judgement: Row, earlier_seconds: float) -> Row:
         phases = self._stage.phases
         shares = phases.compute_shares() | {"performance/total_seconds": earlier_seconds + phases.seconds}
         summary = build_summary(self._directory, self._plan.algorithm.name, self._clock, status, stop_reason, shares)
         if self._stage.position.raised_limit is not None:
             summary["raised_limit"] = self._stage.position.raised_limit
-        if verdict is not None:
-            summary["verdict"] = verdict
+        summary |= judgement
 
         if self._stage.ranks.is_main_process:
             try:

@@ -29,6 +29,7 @@ from fairlead.apps.pipeline import result as pipeline_result
 from fairlead.apps.pipeline.run import _Execution
 from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import ConfigError, FairleadError, Interrupted, MemoryLimitError, RunError
+from fairlead.results.diagnostics.decision import Grounds
 from fairlead.results.diagnostics.learning import read_predictions
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.tracking import RunDirectory
@@ -258,7 +259,7 @@ def test_harm_that_only_the_final_comparison_finds_leaves_an_earlier_sound_model
     def find_harm(runs, *arguments, **options):
         judged = judge_chain(runs, *arguments, **options)
         if runs[-1].name in harmful:
-            judged.verdict.result = Result.DAMAGED
+            judged.findings.grounds = Grounds(Result.IMPROVED, is_damaged=True)
         return judged
 
     monkeypatch.setattr(pipeline_result, "_judge_chain", find_harm)

@@ -8,7 +8,7 @@ from fairlead.results.diagnostics.callers import format_settings
 from fairlead.results.diagnostics.causes import diagnose
 from fairlead.results.diagnostics.comparison import compare
 from fairlead.results.diagnostics.drift import list_warnings
-from fairlead.results.diagnostics.heldout import compare_rows
+from fairlead.results.diagnostics.heldout import compare_rows, decide
 from fairlead.results.diagnostics.overoptimisation import assess
 from fairlead.results.diagnostics.ranking import find_doubt, select_best_run
 from fairlead.results.diagnostics.remedies import RunSettings
@@ -17,7 +17,6 @@ from fairlead.results.diagnostics.rules.catalog import RULES
 from fairlead.results.diagnostics.rules.rule import History
 from fairlead.results.diagnostics.runs import Run
 from fairlead.results.diagnostics.statistics import Estimate
-from fairlead.results.diagnostics.verdict import decide
 
 FIXED_RATE = {"algorithm": "dpo", "optim": {"learning_rate": 3e-4}, "dpo": {}}
 

@@ -17,12 +17,13 @@ from tests.results.diagnostics.measurements import (
 from fairlead.results.diagnostics.changes import find_changes
 from fairlead.results.diagnostics.damage import Intent, assess_responses
 from fairlead.results.diagnostics.defects import MIN_SEVERITY, Norms, ParsedResponse, measure_defects
+from fairlead.results.diagnostics.evidence import derive_verdict
 from fairlead.results.diagnostics.outcome import LengthBaseline
 from fairlead.results.diagnostics.repetition import RepetitionLimit
 from fairlead.results.diagnostics.runs import Run
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import Estimate
-from fairlead.results.diagnostics.verdict import judge_model
+from fairlead.results.diagnostics.verdict import examine_model
 from fairlead.results.diagnostics.wording import format_verdict
 
 PLAIN = Intent()
@@ -30,10 +31,14 @@ VERIFIED = Intent(is_verified=True)
 LOOP = DEFECTS["repetitive"]
 
 
+def judge_gain(run, check):
+    return derive_verdict(run, examine_model(run, build_row(0, 0), build_row(1, 1), check))
+
+
 def judge(record, intent=PLAIN, **manifest):
     run = Run("run", Path("run"), {}, {}, {}, [])
     run = replace(run, manifest=manifest)
-    return judge_model(run, build_row(0, 0), build_row(1, 1), Check(record, assess_responses(record, intent))).as_dict()
+    return judge_gain(run, Check(record, assess_responses(record, intent))).as_dict()
 
 
 def list_damage(*args, intent=PLAIN, **kwargs):
@@ -311,7 +316,7 @@ def test_a_run_is_not_advised_to_move_further_and_to_lower_its_budget(fix, has_l
     recipe = {"algorithm": "dpo", "auto": ["optim.learning_rate"], "optim": {"kl_budget": 2}}
     logs = {"metrics": [{"step": 1, "steering/kl": 2.0}], "alarms": [{"step": 1, "alarm": "length", "fix": [fix]}]}
     run = Run("run", Path("run"), {}, {}, {}, [], recipe=recipe, **logs)
-    assert (judge_model(run, build_row(0, 0), build_row(1, 1), None).limit is not None) == has_limit
+    assert (judge_gain(run, None).limit is not None) == has_limit
 
 
 def test_further_defects_of_the_same_responses_are_named_briefly():

@@ -12,7 +12,9 @@ UP, FLAT, DOWN = Result.IMPROVED, Result.UNCHANGED, Result.WORSE
 def build_metric(result):
     before, after = {UP: (0, 1), FLAT: (0, 0), DOWN: (1, 0)}[result]
     scores = {"decoding": "greedy", "score_before": before, "score_after": after}
-    return summarise_metric({"name": "ok", "pairs": [scores | {"prompt_hash": str(number)} for number in range(30)]})
+    return summarise_metric(
+        {"name": "ok", "num_tried": 1, "pairs": [scores | {"prompt_hash": str(number)} for number in range(30)]}
+    )
 
 
 @pytest.mark.parametrize(

@@ -7,12 +7,22 @@ import json
 import pytest
 from tests.results.report.run_directories import write_run
 
+from fairlead.results.diagnostics.evidence import derive_verdict
 from fairlead.results.diagnostics.overoptimisation import assess, assess_run
 from fairlead.results.diagnostics.runs import read_run
-from fairlead.results.diagnostics.verdict import build_verdict
+from fairlead.results.diagnostics.verdict import examine_model, mark_overoptimised
 
 RISING = {"score": [0, 1, 2, 3], "score_margin": [0.2] * 4, "length": [40] * 4}
 FAR = RISING | {"kl": [0, 2, 9, 30]}
+
+
+def judge_logs(folder, heldout):
+    (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in heldout))
+    run = read_run(folder)
+    findings = examine_model(run, *heldout, None)
+    if (logs := assess_run(run)) is not None and logs.is_overoptimised:
+        mark_overoptimised(run, findings, logs, None, None)
+    return derive_verdict(run, findings).as_dict()
 
 
 def list_rows(columns, prefix=""):
@@ -80,8 +90,7 @@ def test_a_run_without_a_good_checkpoint_suggests_smaller_updates(tmp_path, num_
         {"step": step, "kind": "score", "setup": 1, "prompts": prompts, "values": [step + step * n for n in prompts]}
         for step in (0, 30)
     ]
-    (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in heldout))
-    verdict = build_verdict(folder)
+    verdict = judge_logs(folder, heldout)
     assert verdict["result"].startswith(result)
     assert ("optim.learning_rate=0.0001" in verdict["next"]) == (num_prompts == 8)
 
@@ -91,6 +100,5 @@ def test_a_rising_verifier_outranks_falling_diversity(tmp_path, is_verifier, res
     folder = write_run(tmp_path / "grpo", metrics=list_rows(RISING | {"distinct_2": [0.9, 0.8, 0.2, 0.1]}, "eval/"))
     common = {"kind": "score", "is_verifier": is_verifier, "prompts": list(range(40))}
     heldout = [common | {"step": step, "values": [float(n <= step) for n in range(40)]} for step in (0, 30)]
-    (folder / "heldout.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in heldout))
-    verdict = build_verdict(folder)
+    verdict = judge_logs(folder, heldout)
     assert verdict["result"] == result and not verdict["warnings"]

@@ -5,9 +5,8 @@ import pytest
 from scipy import stats
 from sklearn.metrics import roc_auc_score
 
-from fairlead.results.diagnostics.heldout import compare_rows
+from fairlead.results.diagnostics.heldout import compare_rows, decide
 from fairlead.results.diagnostics.outcome import Result
-from fairlead.results.diagnostics.verdict import decide
 from fairlead.results.diagnostics.wording import format_brief_verdict, format_change
 
 

@@ -58,9 +58,10 @@ def test_resuming_from_an_earlier_step_gives_the_same_bytes(
     expected, mtime = read_run_files(run), (run / "rounds" / "001" / "round.json").stat().st_mtime_ns
     resume(run, [f"at={step}"])
     stderr = capsys.readouterr().err
-    removed = [f"checkpoints/step-00000{n}" for n in range(4, step, -1)] + ["rounds/001"] * (step < 3)
-    results = "summary.json, model, response_check.json"
-    assert f"{run} goes back to step {step}; removed: {results}, {', '.join(removed)}\n" in stderr
+    aside = run / "_replaced/before-resume-1"
+    assert f"{run} goes back to step {step}; its later model is kept in {aside}\n" in stderr
+    assert (aside / "model").is_dir() and not (aside / "checkpoints").exists()
+    shutil.rmtree(aside.parent)
     assert f"continuing {run} after step {step} of 4" in stderr
     assert find_differing_files(read_run_files(run), expected) == []
     assert ((run / "rounds" / "001" / "round.json").stat().st_mtime_ns != mtime) == (step < 3)
@@ -96,6 +97,7 @@ def test_a_fork_without_changes_matches_its_parent(run: Path) -> None:
     forked = run.with_name("ppo-at-1")
     parent, child = read_run_files(run), read_run_files(forked)
     named = [name for name in child if name.rpartition("/")[2] in ("README.md", "recipe.yaml", "summary.json")]
+    named += [name for name in child if name.startswith("findings/")]
     assert [name for name in find_differing_files(parent, child) if name not in named] == ["manifest.json"]
     manifest = json.loads((forked / "manifest.json").read_text())
     digest = tree_sha256(run / "checkpoints" / "step-000001")

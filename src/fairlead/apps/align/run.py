@@ -15,7 +15,6 @@ from fairlead.apps.pipeline.run import run_pipeline
 from fairlead.config.files import read_mapping
 from fairlead.errors import ConfigError, FairleadError, Interrupted, RunError
 from fairlead.results.diagnostics.outcome import read_verdict
-from fairlead.results.diagnostics.user_metric import read_record
 from fairlead.results.report.ending import format_brief_summary
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_pipeline
@@ -50,7 +49,7 @@ def run_plan(plan: Mapping[str, Any], *, ranks: int = 1) -> dict[str, Any]:
     """Run the stages that have not finished, and return the content of summary.json."""
     try:
         with messages.keep_brief():
-            return _apply_new_metric(plan, run_pipeline(plan, ranks=ranks, overwrite=False))
+            return run_pipeline(plan, ranks=ranks, overwrite=False)
     except (KeyboardInterrupt, Interrupted):
         folder = Path(plan["directory"], plan["name"])
         if read_verdict(folder).result is not None:
@@ -61,17 +60,3 @@ def run_plan(plan: Mapping[str, Any], *, ranks: int = 1) -> dict[str, Any]:
             advice = "The finished stages are kept. To change one stage, add STAGE.SETTING=VALUE to the same command."
             error.hint = f"{error.hint}\n{advice}" if error.hint else advice
         raise
-
-
-def _apply_new_metric(plan: Mapping[str, Any], summary: dict[str, Any]) -> dict[str, Any]:
-    """A metric changes no stage. If a finished command is repeated with another one, its result is checked again."""
-    folder = Path(plan["directory"], plan["name"])
-    metric = plan.get("about", {}).get("settings", {}).get("train.metric")
-    record = read_record(folder)
-    was_finished = summary["stages"].get("result", {}).get("status") == "skipped"
-    if metric is None or not was_finished or (record is not None and record["source"] == metric):
-        return summary
-
-    from fairlead.run.afterwards.full_check import check
-
-    return summary | {"verdict": check(folder, {"train.metric": metric})}

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 import yaml
 
+from fairlead.apps.cli.finished import RequireGain, refuse_without_gain
 from fairlead.apps.cli.output import AsJson, Ranks, Verbose, print_result
 from fairlead.run.start import freeze_imports
 from fairlead.utils import messages
@@ -29,6 +30,7 @@ def align(
         Path | None, typer.Option(help="Also write the plan to this file, to edit it and run it as a pipeline.")
     ] = None,
     ranks: Ranks = 1,
+    require_gain: RequireGain = False,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
@@ -54,7 +56,10 @@ def align(
         return
 
     messages.log(f"{format_plan(plan, in_full=verbose)}\n")
-    print_pipeline(Path(plan["directory"], plan["name"]), run_plan(plan, ranks=ranks), as_json, is_brief=not verbose)
+    summary = run_plan(plan, ranks=ranks)
+    print_pipeline(Path(plan["directory"], plan["name"]), summary, as_json, is_brief=not verbose)
+    if require_gain:
+        refuse_without_gain(summary)
 
 
 def print_pipeline(

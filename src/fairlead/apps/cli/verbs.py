@@ -18,7 +18,7 @@ from fairlead import __version__
 from fairlead.apps.cli.align import align, print_pipeline
 from fairlead.apps.cli.demo import demo
 from fairlead.apps.cli.docs import docs, recipes
-from fairlead.apps.cli.finished import check, salvage
+from fairlead.apps.cli.finished import RequireGain, check, refuse_without_gain, salvage
 from fairlead.apps.cli.output import (
     AsJson,
     Ranks,
@@ -72,6 +72,7 @@ def train(
     recipe: RecipeName,
     settings: Settings = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the resolved recipe without training.")] = False,
+    require_gain: RequireGain = False,
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
@@ -96,14 +97,17 @@ def train(
     import_trainer()
     from fairlead.run.train import run_stage
 
-    _print_run(run_stage(resolved), as_json)
+    result = run_stage(resolved)
+    _print_run(result, as_json)
+    if require_gain:
+        refuse_without_gain(result.summary)
 
 
 def resume(
     run: RunFolder,
     settings: Annotated[
         list[str] | None,
-        typer.Argument(metavar="at=STEP", help="Go back to this step's checkpoint, and delete everything after it."),
+        typer.Argument(metavar="at=STEP", help="Go back to this step's checkpoint. The later model is moved aside."),
     ] = None,
     as_json: AsJson = False,
     verbose: Verbose = False,

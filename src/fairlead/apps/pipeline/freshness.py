@@ -161,11 +161,18 @@ def hash_output(stage: PipelineStage) -> str | None:
     required = [*files]
     if stage.verb == "evaluate":  # Reports read the copy in each run's folder, which a later evaluation may replace.
         required += [run / "evaluation" / "metrics.json" for run in list_subject_runs(stage)]
-    if stage.verb == "result" and not (stage.home / "model").is_dir():
+    if stage.verb == "result" and not _is_delivered(stage):
         return None
     if not files or not all(file.is_file() for file in required):
         return None
     return combine_hashes({file.name: file_sha256(file) for file in files})
+
+
+def _is_delivered(stage: PipelineStage) -> bool:
+    """Return whether the pipeline's folder still has the model that a `result` stage put there. Ctrl-C replaces it."""
+    chosen, present = (read_json(folder / "summary.json") for folder in (stage.folder, stage.home))
+    has_same_origin = all(chosen.get(key) == present.get(key) for key in ("model_stage", "repaired"))
+    return has_same_origin and (stage.home / "model").is_dir()
 
 
 def is_intact(stage: PipelineStage, marker: Marker) -> bool:

@@ -7,12 +7,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from fairlead.apps.pipeline.freshness import describe_stage, explain_change, explain_refusal, is_intact
-from fairlead.apps.pipeline.markers import MARKER, read_marker, read_upstream_markers
+from fairlead.apps.pipeline.markers import read_marker, read_upstream_markers
 from fairlead.apps.pipeline.spec import Pipeline
 from fairlead.apps.pipeline.task import Task
 from fairlead.errors import RunError
 from fairlead.models.loading.location import locate_base
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.run_directory import MARKER
 from fairlead.run.settings.input_hashes import find_model_folder, iter_texts, may_name_input
 from fairlead.run.settings.resolve import find_free_name
 

@@ -7,10 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.apps.pipeline.spec import PipelineStage
+from fairlead.results.tracking.run_directory import MARKER
 from fairlead.results.tracking.upgrade import upgrade_marker
 
-MARKER = ".stage.json"
-"""The file in each stage's folder that records its settings, and the hashes of its inputs and of its result."""
 OMITTED = "omitted"
 """The status, and the output, of a stage whose condition does not hold."""
 OMITTED_FILE = ".omitted.json"

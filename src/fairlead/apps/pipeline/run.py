@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from fairlead.apps.pipeline.decisions import describe_decision, read_decision, s
 from fairlead.apps.pipeline.freshness import can_resume, describe_stage, explain_change, hash_output, is_intact
 from fairlead.apps.pipeline.guards import refuse_replacing_inputs, refuse_replacing_stages
 from fairlead.apps.pipeline.markers import (
-    MARKER,
     OMITTED,
     OMITTED_FILE,
     list_subject_runs,
@@ -46,16 +44,17 @@ from fairlead.apps.pipeline.stored import announce_removed_values, complete_mark
 from fairlead.apps.pipeline.task import Task, prefix_errors, resolve_task
 from fairlead.errors import Interrupted, RunError, Terminated
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.run_directory import MARKER
 from fairlead.results.tracking.upgrade import MARKER_VERSION
-from fairlead.run.afterwards.revision import REVISED_FILE
+from fairlead.run.ending.evidence_files import lock_evidence, upgrade_evidence
 from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.interventions.objective import preview_job, preview_objective
 from fairlead.run.loop.signals import note_stop_signals
 from fairlead.utils import messages, system
 from fairlead.utils.files import move
 
-REPLACED = "_replaced"
-"""The folder of a pipeline that keeps the trained stages which were run again."""
+OWN_KEYS = ("pipeline", "status", "seconds", "stages", "models", "crossval", "baselines")
+"""The part of a pipeline's summary that is about its stages. The rest is about the model that it has delivered."""
 _OMITTED_LOCK = threading.Lock()
 
 
@@ -134,6 +133,8 @@ def run_pipeline(
         for leftover in (*directory.path.glob(".*.removing"), *directory.path.glob("*/*/.*.removing")):
             shutil.rmtree(leftover, ignore_errors=True)
         announce_removed_values(directory)
+        for run in (directory.path, *(stage.folder for stage in pipeline.stages if stage.verb == "train")):
+            upgrade_evidence(run)
         directory.write_text("pipeline.yaml", yaml.safe_dump(pipeline.content, sort_keys=False, allow_unicode=True))
         return _Execution(pipeline, tasks, PinnedData(pipeline.folder, tasks), ranks, say).run(jobs)
 
@@ -174,9 +175,19 @@ class _Execution:
             summary = _summarise(self.pipeline, status, self.statuses, self.markers)
             with nullcontext() if status == "finished" else suppress(RunError):  # Do not mask the original error.
                 if status == "interrupted":
-                    summary = self._publish_best_so_far() | summary
-                self.home.write_json("summary.json", summary)
+                    self._publish_best_so_far()
+                summary = self._write_summary(summary)
         return summary
+
+    def _write_summary(self, of_stages: dict[str, Any]) -> dict[str, Any]:
+        if self.result_stage is None:
+            self.home.write_json("summary.json", of_stages)
+            return of_stages
+
+        with lock_evidence(self.home.path):  # A vote may change the verdict at any time.
+            of_model = {key: value for key, value in read_json(self.home.summary).items() if key not in OWN_KEYS}
+            self.home.write_json("summary.json", of_model | of_stages)
+        return of_model | of_stages
 
     def _visit_in_order(self) -> None:
         with note_stop_signals() as signals:
@@ -186,15 +197,16 @@ class _Execution:
                     raise error_type(f"stopped by {signals[0].name}", hint="run the same command to resume")
                 self._visit(stage, None)
 
-    def _publish_best_so_far(self) -> dict[str, Any]:
-        """Hand over the best model of the stages that were decided, and return its summary. That loads no model."""
+    def _publish_best_so_far(self) -> None:
+        """Hand over the best model of the stages that were decided, unless none has run since the last delivery."""
         from fairlead.apps.pipeline.result import publish_unfinished
 
         stage = self.result_stage
-        if stage is None or stage.name in self.markers:
-            return {}
+        if stage is None or "verdict" in read_json(self.home.summary):
+            return
         runs = [run for run in list_subject_runs(stage) if run.relative_to(stage.home).as_posix() in self.markers]
-        return publish_unfinished(stage.home, runs) if any(map(read_decision, runs)) else {}
+        if any(map(read_decision, runs)):
+            publish_unfinished(stage.home, runs)
 
     def _visit(self, stage: PipelineStage, processes: WorkerPool | None) -> None:
         index = self.pipeline.stages.index(stage)
@@ -223,6 +235,16 @@ class _Execution:
             if stage.keep_if_better:
                 self._follow_changed_data()  # The decision reads the data again.
                 log(describe_decision(settle_stage(stage)))
+            if stage.verb == "result":
+                self._follow_metric()
+
+    def _follow_metric(self) -> None:
+        """The metric is not part of what makes a stage up to date, because it changes no model."""
+        from fairlead.apps.pipeline.result import follow_metric
+
+        delivered = read_json(self.home.summary)["model_stage"]
+        resolved = next(task.resolved for task in self.tasks if task.stage.name == delivered)
+        follow_metric(self.home.path, resolved.recipe.train.metric if resolved else None)
 
     def _follow_changed_data(self) -> None:
         self.data.follow_changes([each for each in self.pipeline.stages if each.name in self.markers])
@@ -238,8 +260,6 @@ class _Execution:
         unchanged = explain_change(task, old_marker, description) is None
         if unchanged and is_intact(stage, old_marker):
             log("unchanged, skipped")
-            if stage.verb == "result" and "verdict" not in read_json(self.home.summary):  # The report reads it.
-                self.home.write_json("summary.json", _read_result(stage))
             return "skipped", old_marker
 
         self._withdraw_summary()
@@ -270,7 +290,7 @@ class _Execution:
     def _withdraw_summary(self) -> None:
         """If the process is killed from now on, the folder must not claim to be finished with an earlier verdict."""
         if self.result_stage is None or self.result_stage.name not in self.markers:
-            with suppress(OSError):
+            with suppress(OSError), nullcontext() if self.result_stage is None else lock_evidence(self.home.path):
                 self.home.summary.unlink(missing_ok=True)
 
     def _call(self, task: Task, processes: WorkerPool | None) -> float:
@@ -350,8 +370,6 @@ def _summarise(
     for stage in (stage for stage in finished if statuses[stage.name] != OMITTED):
         if (decision := read_decision(stage.folder)) is not None:
             summary["stages"][stage.name]["decision"] = describe_decision(decision)
-        if stage.verb == "result":
-            summary = _read_result(stage) | summary
         if stage.verb == "evaluate":
             prefix = "" if stage.round is None else f"{stage.name.rpartition('/')[0]}/"
             for run, metrics in read_json(stage.folder / "metrics.json").items():
@@ -361,11 +379,6 @@ def _summarise(
         if stage.verb == "baselines":
             summary.setdefault("baselines", {})[stage.name] = read_json(stage.folder / "baselines.json")
     return summary
-
-
-def _read_result(stage: PipelineStage) -> dict[str, Any]:
-    """Return the summary of a `result` stage. A later check or a vote may have revised its verdict."""
-    return read_json(stage.folder / "summary.json") | read_json(stage.folder / REVISED_FILE)
 
 
 def _discard(stage: PipelineStage, *, is_owned: bool, written: str | None) -> Path | None:
@@ -390,10 +403,8 @@ def _discard(stage: PipelineStage, *, is_owned: bool, written: str | None) -> Pa
     is_kept = is_edited or run.model.is_dir() or any(run.checkpoints.glob("step-*"))
     trash = folder.with_name(f".{folder.name}.removing")
     if is_kept:
-        places = (stage.home / REPLACED / f"{stage.name.replace('/', '-')}-{number}" for number in count(1))
-        trash = next(place for place in places if not place.exists())
+        trash = RunDirectory(stage.home).find_replaced_folder(stage.name.replace("/", "-"))
     try:
-        trash.parent.mkdir(exist_ok=True)
         if stage.verb in WRITES_FILE and is_edited:
             move(stage.result, folder / stage.result.name)
         elif stage.verb in WRITES_FILE:

@@ -6,12 +6,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from fairlead.apps.pipeline.freshness import Marker, compare_with_run, describe_stage
-from fairlead.apps.pipeline.markers import MARKER, read_json, read_marker, read_upstream_markers
+from fairlead.apps.pipeline.markers import read_json, read_marker, read_upstream_markers
 from fairlead.apps.pipeline.spec import read_pipeline
 from fairlead.apps.pipeline.task import Task, resolve_task
 from fairlead.config.files import read_mapping
 from fairlead.errors import FairleadError
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.run_directory import MARKER
 from fairlead.results.tracking.upgrade import upgrade_pipeline
 from fairlead.utils import messages
 

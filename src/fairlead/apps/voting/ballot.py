@@ -17,14 +17,13 @@ from pydantic import TypeAdapter, ValidationError
 
 from fairlead.errors import ConfigError, RunError
 from fairlead.models.loading.weights_hash import weights_sha256
-from fairlead.results.diagnostics.outcome import Result, Votes, read_verdict
+from fairlead.results.diagnostics.outcome import Result, Votes
 from fairlead.results.diagnostics.sequential import MAX_VOTES, decide_votes
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_run_folder
-from fairlead.run.afterwards.revision import store_verdict
-from fairlead.utils.files import acquire
+from fairlead.run.afterwards.revision import find_home
+from fairlead.run.ending.evidence_files import EvidenceFiles, lock_evidence, publish_verdict, upgrade_evidence
 
-FOLDER = "votes"
 Winner = Literal["before", "after", "tie"]
 
 
@@ -63,6 +62,8 @@ class Ballot:
     pairs: list[Pair]
     options: dict[str, Any] = field(default_factory=dict[str, Any])
     """The options of the command that sampled the latest pairs."""
+    result: Votes | None = None
+    """The tally when the pairs last ran out. An earlier one would reveal which model wrote the last choice."""
 
     @property
     def voted(self) -> list[Pair]:
@@ -124,41 +125,45 @@ class Ballot:
 
 
 class BallotFile:
-    """The ballot of a run. It is named after the weights, so votes never count for a model that replaced them."""
+    """The ballot on the model that a run has now. Its votes never count for another model that replaces it."""
 
     def __init__(self, run: Path) -> None:
         self.run = get_run_folder(run)
-        weights = weights_sha256(RunDirectory(self.run).model) if RunDirectory(self.run).recipe.is_file() else None
-        if weights is None:
+        self._directory = RunDirectory(self.run)
+        if not self._directory.recipe.is_file() or weights_sha256(self._directory.model) is None:
             raise RunError(f"{run} is not a finished run", hint="pass a folder that `fairlead train` or `align` wrote")
-        self._directory = RunDirectory(self.run / FOLDER)
-        self._path = self._directory.path / f"{weights[:16]}.json"
+        upgrade_evidence(self.run)
+        self._files = EvidenceFiles(self.run)
 
     def read(self) -> Ballot:
         """Return the ballot, which has no pairs until they have been sampled."""
-        if not self._path.is_file():
+        name = self._files.ballot_name
+        if not (self.run / name).is_file():
             return Ballot([])
         try:
-            return TypeAdapter(Ballot).validate_python(self._directory.read_json(self._path.name))
+            return TypeAdapter(Ballot).validate_python(self._directory.read_json(name))
         except (RunError, ValidationError) as error:
-            raise RunError(f"{self._path} is damaged", hint="restore it, or remove it to vote again") from error
+            raise RunError(f"{self.run / name} is damaged", hint="restore it, or remove it to vote again") from error
 
     @contextmanager
     def edit(self) -> Iterator[Ballot]:
         """Save the changes of the block. If no pair is left to show, the result becomes part of the verdict."""
-        try:
-            self._directory.path.mkdir(exist_ok=True)
-            lock = (self._directory.path / ".lock").open("a", encoding="utf-8")
-        except OSError as error:
-            raise RunError(f"cannot save votes in {self.run}: {error.strerror}", hint="make it writable") from error
-
-        with lock:
-            acquire(lock, wait=True)
+        with lock_evidence(self.run):
+            if EvidenceFiles(self.run).fingerprint != self._files.fingerprint:
+                raise RunError(
+                    f"the model of {self.run} has been replaced since the voting began",
+                    hint="the votes so far are kept for the earlier model; repeat the command to vote on the new one",
+                )
             ballot = self.read()
             yield ballot
-            self._directory.write_json(self._path.name, asdict(ballot))
 
-            verdict = read_verdict(self.run)
-            if ballot.voted and not ballot.remaining and verdict.votes != ballot.count_votes():
-                verdict.votes = ballot.count_votes()
-                store_verdict(self.run, verdict)
+            is_complete = bool(ballot.voted) and not ballot.remaining
+            if is_complete:
+                ballot.result = ballot.count_votes()
+            self._directory.write_json(self._files.ballot_name, asdict(ballot))
+            if is_complete:
+                publish_verdict(self.run)
+
+        if is_complete and (home := find_home(self.run)) is not None:
+            with lock_evidence(home.path):
+                publish_verdict(home.path)

@@ -25,10 +25,18 @@ def fingerprint_model(path: str | Path) -> str:
     parts: dict[str, str] = {}
     for level, origin in enumerate(list_chain(str(path))):
         if Path(origin).is_dir():
-            parts[str(level)] = combine_hashes(hash_model_files(Path(origin)))
+            parts[str(level)] = fingerprint_folder(Path(origin))
         else:  # Which other files of a Hub model are cached depends on earlier commands.
             parts[str(level)] = f"{origin} {weights_sha256(origin)}"
     return combine_hashes(parts)
+
+
+def fingerprint_folder(folder: Path) -> str:
+    """Return the part of a fingerprint that is in one folder.
+
+    For a model that Fairlead saved, this needs no base model, because the folder records the hash of those weights.
+    """
+    return combine_hashes(hash_model_files(folder))
 
 
 def hash_model_files(folder: Path) -> dict[str, str]:

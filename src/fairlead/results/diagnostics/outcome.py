@@ -22,6 +22,7 @@ from fairlead.utils.sanitize import escape_control_characters
 
 ModelFolder = Literal["model", "best"]
 _AFTER_STEP = " after step "
+_MAIN_FIGURES = ("metric", "before", "after", "change")
 
 
 class Result(StrEnum):
@@ -254,7 +255,7 @@ class Verdict:
         self.cause = " ".join(filter(None, [self.cause, *sentences])) or None
 
     def as_dict(self) -> Row:
-        """Return the stored form. It has the figures at its top level, and omits the sections that are None."""
+        """Return the stored form. It has the figures of the first line at its top level, and omits empty sections."""
         fields = asdict(self, dict_factory=_build_plain_dict)
         if self.responses is not None and self.responses.coverage is None:
             del fields["responses"]["coverage"]
@@ -262,9 +263,15 @@ class Verdict:
         def take(*names: str) -> Row:
             return {name: fields[name] for name in names if fields[name] is not None}
 
+        figures: Row = fields["figures"] or {}
+        if self.user_metric is not None:  # It has decided the result, so the objective moves to a section.
+            objective = {name: figures[name] for name in _MAIN_FIGURES if name in figures}
+            figures |= {name: fields["user_metric"][name] for name in _MAIN_FIGURES}
+            figures["training_objective"] = objective or None
+
         return {
             "result": self.title,
-            **(fields["figures"] or {}),
+            **figures,
             **take("length_baseline", "scale"),
             "cause": self.cause,
             **take("next", "warnings", "responses", "selection", "kept", "overoptimised", "judge", "learning", "limit"),
@@ -281,7 +288,7 @@ class Verdict:
             cause=as_text(stored.get("cause") or "") or None,
             next=as_text(stored.get("next", "")),
             warnings=list(map(as_text, as_list(stored.get("warnings")))),
-            figures=_parse(Figures, stored),
+            figures=_parse(Figures, {**stored, **as_mapping(stored.get("training_objective"))}),
             length_baseline=_parse(LengthBaseline, stored.get("length_baseline")),
             scale=finite(stored.get("scale")),
             responses=_parse(ResponseReport, stored.get("responses")),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypedDict, cast
+from typing import Any, NotRequired, TypedDict, cast
 
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
 from fairlead.results.diagnostics.heldout import PairedChange, compare_column, decide
@@ -35,6 +35,14 @@ class MetricRecord(TypedDict):
     name: str
     source: Any
     """The value of `train.metric`."""
+    test: str | None
+    """The fingerprint of that value and of the code and files that it names."""
+    model: NotRequired[str]
+    """The fingerprint of the trained model, once that has been saved."""
+    eval_path: NotRequired[str]
+    """The file of prompts that `fairlead check` was given. Otherwise they are those that the run has held out."""
+    num_tried: int
+    """The number of models from which this one was chosen on the same prompts."""
     pairs: list[ScoredPair]
 
 
@@ -44,7 +52,7 @@ def read_record(run: Path) -> MetricRecord | None:
 
 def join_records(first: MetricRecord | None, last: MetricRecord | None) -> MetricRecord | None:
     """Compare the model of the last run of a chain with the start of the first, on the prompts that both held out."""
-    if first is None or last is None or first["source"] != last["source"]:
+    if first is None or last is None or first["test"] is None or first["test"] != last["test"]:
         return None
 
     starts = {(pair["prompt_hash"], pair["decoding"]): pair for pair in first["pairs"]}
@@ -59,10 +67,10 @@ def is_pass_or_fail(record: MetricRecord) -> bool:
     return all({pair["score_before"], pair["score_after"]} <= {0, 1} for pair in record["pairs"])
 
 
-def summarise_metric(record: MetricRecord | None, num_tried: int = 1) -> UserMetric | None:
+def summarise_metric(record: MetricRecord | None) -> UserMetric | None:
     """Return the result on the greedy responses, which a user can reproduce, or None if none was scored.
 
-    If the model was chosen from ``num_tried`` on these prompts, Bonferroni's correction widens the interval.
+    If the model was chosen from several on these prompts, Bonferroni's correction widens the interval.
     """
     if record is None:
         return None
@@ -71,7 +79,7 @@ def summarise_metric(record: MetricRecord | None, num_tried: int = 1) -> UserMet
         return None
 
     name = record["name"]
-    main = _compare(greedy, ALPHA / num_tried)
+    main = _compare(greedy, ALPHA / record["num_tried"])
     other = _compare(sampled, ALPHA) if sampled else None
 
     is_share = is_pass_or_fail(record)

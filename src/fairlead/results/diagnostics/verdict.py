@@ -1,18 +1,15 @@
-"""Decides whether a model is better than its start: the held-out objective must rise, with undamaged responses."""
+"""Turns the measurements of a model and of its start into findings: on its objective, its responses and its reward."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from itertools import compress, cycle, islice
-from pathlib import Path
 
 from fairlead.results.diagnostics.actions import explain_falling_reward
 from fairlead.results.diagnostics.callers import Caller
 from fairlead.results.diagnostics.causes import (
     Advice,
     diagnose,
-    explain_metric,
     explain_overoptimisation,
     explain_seen_prompts,
     suggest_evaluation,
@@ -27,10 +24,11 @@ from fairlead.results.diagnostics.damage import (
     DefectFinding,
     list_ungraded,
 )
-from fairlead.results.diagnostics.decision import GAINS, Grounds, decide_result, find_gain
+from fairlead.results.diagnostics.decision import Grounds
 from fairlead.results.diagnostics.defects import DESCRIPTIONS
 from fairlead.results.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.results.diagnostics.drift import list_warnings
+from fairlead.results.diagnostics.evidence import Findings
 from fairlead.results.diagnostics.heldout import (
     PART_PREFIX,
     compare_column,
@@ -38,7 +36,6 @@ from fairlead.results.diagnostics.heldout import (
     decide,
     find_obstacle,
     has_verifier,
-    judge_rows,
 )
 from fairlead.results.diagnostics.outcome import (
     Coverage,
@@ -50,19 +47,17 @@ from fairlead.results.diagnostics.outcome import (
     Overoptimisation,
     ResponseReport,
     Result,
-    UserMetric,
     Verdict,
 )
-from fairlead.results.diagnostics.overoptimisation import Assessment, assess_run
+from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.remedies import Fix, RunSettings, suggest_retry
-from fairlead.results.diagnostics.runs import Row, Run, as_list, as_mapping, as_text, read_run
+from fairlead.results.diagnostics.runs import Row, Run, as_list, as_text
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_change, find_direction
-from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 
 
-def judge_model(
+def examine_model(
     run: Run,
     first: Row | None,
     last: Row | None,
@@ -70,45 +65,41 @@ def judge_model(
     *,
     num_tried: int = 1,
     learning: Learning | None = None,
-    metric: UserMetric | None = None,
-) -> Verdict:
-    """Judge a model by its evaluation ``last``, by its responses, by the user's ``metric``, and by its reward.
+) -> Findings:
+    """Compare a model's evaluation ``last`` and its responses with those of its start, and look at its reward.
 
     ``num_tried`` is the number of checkpoints that it was chosen from on the same held-out examples.
     """
     # Bonferroni's correction allows for the best of several checkpoints being lucky.
-    verdict = _judge_objective(run, first, last, ALPHA / num_tried)
-    _add_learning(run, verdict, learning)
-    verdict.user_metric = metric
-    _discount_seen_prompts(run, verdict)
-    objective = verdict.result
+    sections = _judge_objective(run, first, last, ALPHA / num_tried)
+    _add_learning(run, sections, learning)
+    if sections.result is Result.IMPROVED and (advice := explain_seen_prompts(run)):
+        sections.result = Result.TOO_LITTLE  # A gain on prompts that were trained on is no evidence.
+        sections.cause, sections.next = advice
+    objective = sections.result
     assert objective is not None
-    verdict.judge = None if check is None else check.judgement
 
-    doubts, minor_doubts = _list_doubts(run, verdict, check)
+    doubts, minor_doubts = _list_doubts(run, check)
     grounds = Grounds.weigh(objective, None if check is None else check.assessment, is_doubted=bool(doubts))
-    verdict.result = decide_result(grounds, verdict)
-
-    # The result is final. The rest explains it, and each step may replace the advice of the one before.
-    _explain_gain(run, verdict, objective)
+    findings = Findings(grounds, sections, doubts=doubts)
     if check is not None:
-        _add_responses(run, verdict, check, is_underfitted=_is_underfitted(run, verdict, objective))
+        sections.judge = check.judgement
+        _add_responses(run, findings, check, is_underfitted=_is_underfitted(run, sections, objective))
     elif first and last:
         # Without a check, the logs can only warn, and a verifier's gain needs no warning.
-        is_verified_gain = verdict.result == Result.IMPROVED and has_verifier([first, last])
+        is_verified_gain = objective is Result.IMPROVED and not doubts and has_verifier([first, last])
         if not is_verified_gain:
-            verdict.warnings += list_warnings(run, last["step"])
-    _explain_doubts(run, verdict, doubts)
-    verdict.warnings += minor_doubts
+            sections.warnings += list_warnings(run, last["step"])
+    sections.warnings += minor_doubts
 
-    baseline = verdict.length_baseline
+    baseline = sections.length_baseline
     if baseline is not None and baseline.raises_doubt(learning) and not _defies_length_rule(baseline, check):
-        verdict.warnings.insert(0, f"{baseline.describe()}.")
-    if verdict.result in (Result.IMPROVED, Result.UNCHANGED) and not _is_told_to_slow_down(run):
-        verdict.limit = RunSettings.of(run).describe_limit(Caller.of(run))
-    verdict.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
-    verdict.warnings += explain_falling_reward(run)
-    return verdict
+        sections.warnings.insert(0, f"{baseline.describe()}.")
+    if not _is_told_to_slow_down(run):
+        sections.limit = RunSettings.of(run).describe_limit(Caller.of(run))
+    sections.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
+    sections.warnings += explain_falling_reward(run)
+    return findings
 
 
 def _defies_length_rule(baseline: LengthBaseline, check: Check | None) -> bool:
@@ -127,51 +118,7 @@ def _is_told_to_slow_down(run: Run) -> bool:
     return any(setting.startswith("optim.kl_budget=") for setting in fixes)
 
 
-def revise_result(run: Run, verdict: Verdict) -> None:
-    """Decide the result again after the user's metric or votes were added to a verdict."""
-    earlier = verdict.result
-    _discount_seen_metric(run, verdict)
-    grounds = Grounds.recover(verdict)
-    verdict.result = decide_result(grounds, verdict)
-    if verdict.result is not earlier and verdict.result is not Result.DAMAGED:
-        verdict.limit = None
-        _explain_gain(run, verdict, objective=None)
-
-
-def _discount_seen_prompts(run: Run, verdict: Verdict) -> None:
-    """A gain on prompts that were trained on is no evidence. A loss on them still is."""
-    _discount_seen_metric(run, verdict)
-    if verdict.result is Result.IMPROVED and (advice := explain_seen_prompts(run)):
-        verdict.result = Result.TOO_LITTLE
-        verdict.cause, verdict.next = advice
-
-
-def _discount_seen_metric(run: Run, verdict: Verdict) -> None:
-    metric = verdict.user_metric
-    if metric is not None and metric.result is Result.IMPROVED and explain_seen_prompts(run):
-        verdict.user_metric = replace(metric, result=Result.TOO_LITTLE)
-
-
-def _explain_gain(run: Run, verdict: Verdict, objective: Result | None) -> None:
-    """Replace the advice on the ``objective`` where more direct evidence has decided otherwise."""
-    metric = verdict.user_metric
-    gain = find_gain(objective or Result.UNCHANGED, verdict)
-    slow_down = suggest_retry(run, RunSettings.of(run).slow_down())
-
-    if verdict.votes is not None and verdict.votes.result is Result.WORSE:
-        verdict.cause, verdict.next = "The votes prefer the starting model's responses.", slow_down
-    elif gain is objective:
-        return
-    elif gain is Result.IMPROVED:
-        verdict.cause, verdict.next = diagnose(run, Result.IMPROVED, None)
-    elif metric is not None:
-        verdict.cause, verdict.next = explain_metric(run, metric, has_learned=objective in (Result.IMPROVED, None))
-    elif gain is Result.WORSE:
-        verdict.cause = "train.judge prefers the starting model's responses. Check that it agrees with your data."
-        verdict.next = suggest_evaluation(run)
-
-
-def _list_doubts(run: Run, verdict: Verdict, check: Check | None) -> tuple[list[Advice], list[str]]:
+def _list_doubts(run: Run, check: Check | None) -> tuple[list[Advice], list[str]]:
     """Return the reasons why a gain of the objective may not be real, and those that are worth only a warning."""
     doubts: list[Advice] = []
     minor: list[str] = []
@@ -200,23 +147,7 @@ def _list_doubts(run: Run, verdict: Verdict, check: Check | None) -> tuple[list[
             doubts.append((doubt.text, suggest_retry(run, {f"{run.algorithm}.reward": "ANOTHER_REWARD"})))
         else:
             minor.append(doubt.text)
-
-    if as_mapping(run.recipe.get("train")).get("metric") and verdict.user_metric is None:
-        command = f"fairlead check {system.quote(str(run.path))} train.metric=YOUR_METRIC"
-        doubts.append(("train.metric has no result, so nothing shows that the model passes it.", command))
     return doubts, minor
-
-
-def _explain_doubts(run: Run, verdict: Verdict, doubts: Sequence[Advice]) -> None:
-    if verdict.result in GAINS:  # The user's own evidence has outweighed them.
-        verdict.warnings += [cause for cause, _ in doubts if cause]
-        return
-
-    if verdict.result is Result.UNCONFIRMED:
-        verdict.next = doubts[-1][1] if doubts else suggest_evaluation(run)
-        if verdict.judge is not None and verdict.judge.result is Result.UNCHANGED:
-            verdict.add_cause("train.judge does not measurably prefer the responses to the starting model's.")
-    verdict.add_cause(*(cause for cause, _ in doubts))
 
 
 def _add_learning(run: Run, verdict: Verdict, learning: Learning | None) -> None:
@@ -288,37 +219,30 @@ def _compare_parts(verdict: Verdict, first: Row, last: Row) -> list[MetricChange
     return changes
 
 
-def _add_responses(run: Run, verdict: Verdict, check: Check, *, is_underfitted: bool) -> None:
+def _add_responses(run: Run, findings: Findings, check: Check, *, is_underfitted: bool) -> None:
     assessment = check.assessment
-    verdict.responses = _describe_responses(check)
+    findings.sections.responses = _describe_responses(check)
 
-    losses = assessment.select("specialised")
     if assessment.damage:
-        verdict.cause = " ".join(filter(None, [_describe_largest(assessment.damage), verdict.cause]))
-        verdict.next = suggest_retry(run, choose_remedy(run, assessment.damage, is_underfitted=is_underfitted))
-    elif losses:
-        verdict.add_cause(
-            losses[0].reason,
-            _describe_largest(losses),
-            "Use the model only for its task, or train it again with "
-            f"{Caller.of(run).format_change(RunSettings.of(run).retain())}.",
-        )
+        remedy = choose_remedy(run, assessment.damage, is_underfitted=is_underfitted)
+        findings.damage = (_describe_largest(assessment.damage), suggest_retry(run, remedy))
 
-    # Next to certain damage, uncertain findings would only distract.
-    if (uncertain := assessment.select("unconfirmed")) and not assessment.damage:
+    if losses := assessment.select("specialised"):
+        retention = Caller.of(run).format_change(RunSettings.of(run).retain())
+        advice = f"Use the model only for its task, or train it again with {retention}."
+        findings.side_effects = " ".join(filter(None, [losses[0].reason, _describe_largest(losses), advice]))
+
+    if uncertain := assessment.select("unconfirmed"):
         defects = ",".join(sorted({finding.defect for finding in uncertain}))
         sentences = [
             _describe_largest(uncertain),
             *dict.fromkeys(finding.reason for finding in uncertain),
             f"Read the responses. If they are right, name the defect in train.accept_defects=[{defects}].",
         ]
-        if verdict.result is Result.UNCONFIRMED:
-            verdict.add_cause(*sentences)
-        else:
-            verdict.warnings.append(" ".join(sentences))
+        findings.odd_responses = " ".join(sentences)
 
     if tolerated := assessment.select("warning"):
-        verdict.warnings.append(_describe_largest(tolerated))
+        findings.sections.warnings.append(_describe_largest(tolerated))
 
 
 def choose_remedy(run: Run, damage: list[DefectFinding], *, is_underfitted: bool = False) -> Fix:
@@ -410,7 +334,7 @@ def _choose_examples(check: Check) -> list[Row]:
 
 def mark_overoptimised(
     run: Run,
-    verdict: Verdict,
+    findings: Findings,
     logs: Assessment,
     folder: ModelFolder | None,
     result: Result | None,
@@ -421,27 +345,7 @@ def mark_overoptimised(
 
     ``was_tried`` says whether the run has tried to keep that model.
     """
-    cause, verdict.next = explain_overoptimisation(run, logs, folder, result, was_tried=was_tried)
-    verdict.cause = f"{verdict.cause} {cause}" if verdict.result == Result.DAMAGED else cause
-    verdict.overoptimised = Overoptimisation(logs.best_step, logs.metric, folder, result)
-    verdict.result = decide_result(Grounds.recover(verdict), verdict)
+    findings.overoptimisation = explain_overoptimisation(run, logs, folder, result, was_tried=was_tried)
+    findings.sections.overoptimised = Overoptimisation(logs.best_step, logs.metric, folder, result)
     if folder != "model":
-        verdict.warnings.clear()
-
-
-def build_verdict(folder: Path, best_step: int | None = None) -> Row:
-    """Return a run's stored verdict, or else what its logs say about the last step or about ``best_step``."""
-    run = read_run(folder)
-    stored = as_mapping(run.summary.get("verdict"))
-    if stored.get("result") and best_step in (None, stored.get("step")):
-        return dict(stored)
-
-    rows = {row["step"]: row for row in RunDirectory(folder).read_jsonl("heldout.jsonl")}
-    step = max(rows, default=0) if best_step is None else best_step
-    num_tried = 1 if best_step is None else max(1, len(rows) - 1)
-    verdict = judge_model(run, rows.get(0), rows.get(step), None, num_tried=num_tried)
-
-    if (logs := assess_run(run)) is not None and logs.is_overoptimised:
-        result = judge_rows(rows.get(0), rows.get(logs.best_step)) if logs.best_step else None
-        mark_overoptimised(run, verdict, logs, "model" if best_step == logs.best_step else None, result)
-    return verdict.as_dict()
+        findings.sections.warnings.clear()

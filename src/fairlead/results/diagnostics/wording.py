@@ -67,7 +67,8 @@ def _get_main_figures(verdict: Mapping[str, Any]) -> Mapping[str, Any]:
 def _format_other_figures(verdict: Mapping[str, Any]) -> list[str]:
     others = list(map(as_mapping, as_list(verdict.get("other_metrics"))))
     if metric := as_mapping(verdict.get("user_metric")):
-        others = [{**as_mapping(metric.get("sampled")), "is_share": metric.get("is_share")}, verdict, *others]
+        sampled = {**as_mapping(metric.get("sampled")), "is_share": metric.get("is_share")}
+        others = [sampled, as_mapping(verdict.get("training_objective", verdict)), *others]
     return list(filter(None, map(format_change, others)))
 
 

@@ -14,6 +14,7 @@ import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any, Self
 
@@ -26,6 +27,9 @@ from fairlead.utils import files
 
 IN_MEMORY = "given in Python"
 """In the manifest, this is the path of an input that was passed as an object."""
+REPLACED = "_replaced"
+MARKER = ".stage.json"
+"""The file in the folder of a pipeline's stage that records its settings, and the hashes of its inputs and result."""
 
 _FILES_WITH_STEPS = (
     "metrics.jsonl",
@@ -156,6 +160,13 @@ class RunDirectory:
     @property
     def report(self) -> Path:
         return self.path / "report.html"
+
+    def find_replaced_folder(self, name: str) -> Path:
+        """Return a new path in `_replaced/`, which keeps the models and stages that something else has replaced."""
+        folder = self.path / REPLACED
+        with _explain_errors("create", folder):
+            folder.mkdir(exist_ok=True)
+        return next(path for number in count(1) if not (path := folder / f"{name}-{number}").exists())
 
     @classmethod
     def create(cls, path: Path | str, recipe: str) -> Self:

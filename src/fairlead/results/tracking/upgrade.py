@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from fairlead.config.resolve import find_changed_keys, flatten
 from fairlead.errors import RunError
@@ -422,6 +422,17 @@ def upgrade_summary(stored: Stored) -> dict[str, Any]:
             status = finding.get("status", by_flags)
             finding["status"] = _STATUSES.get(status, status)
     return summary
+
+
+def upgrade_metric_record[Record: Stored](stored: Record, summary: Stored) -> Record:
+    """Convert the metric.json of version 0.6. Its metric's code is unknown, so no other record has the same test."""
+    num_decided = sum("decision" in stage for stage in summary.get("stages", {}).values())
+    return cast(Record, {"test": None, "num_tried": max(1, num_decided), **stored})
+
+
+def upgrade_ballot(stored: Stored, summary: Stored) -> dict[str, Any]:
+    """Convert a ballot of version 0.6, whose result was only in the verdict."""
+    return {"result": summary.get("verdict", {}).get("votes"), **stored}
 
 
 def upgrade_reward_meta(stored: Stored, folder: Path) -> dict[str, Any]:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,18 +16,20 @@ from fairlead.errors import FairleadError, Interrupted, ModelError, describe_err
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.results.diagnostics.damage import CheckRecord, Intent
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
-from fairlead.results.diagnostics.outcome import Result, UserMetric, Verdict
-from fairlead.results.diagnostics.runs import Row, read_run
+from fairlead.results.diagnostics.outcome import Result
+from fairlead.results.diagnostics.runs import Row, Run, read_run
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate
-from fairlead.results.diagnostics.user_metric import summarise_metric
-from fairlead.results.diagnostics.verdict import judge_model
+from fairlead.results.diagnostics.user_metric import MetricRecord
+from fairlead.results.diagnostics.verdict import examine_model
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.results import identify_model
 from fairlead.run.afterwards.repair import NUM_STEPS, collect_pairs, train_on_pairs
+from fairlead.run.ending.evidence_files import load_findings
 from fairlead.run.ending.metric import HeldoutMetric
 from fairlead.run.ending.save import JudgedModel, save_weights
 from fairlead.run.inputs.data import PythonInputs, follow_manifest
 from fairlead.run.loading.build import assemble
+from fairlead.run.loading.manifest import count_seen_heldout
 from fairlead.run.loop.evaluation import Evaluate, build_evaluation
 from fairlead.run.monitoring.evidence import derive_intent
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
@@ -40,9 +43,10 @@ def judge_against(
     folder: Path,
     origin: str,
     scratch: Path,
-    metric: UserMetric | None = None,
     *,
     tests: Mapping[str, Any] = {},
+    eval_path: str | None = None,
+    is_edited: bool = False,
     is_full: bool = False,
     repaired_model: Path | None = None,
 ) -> JudgedModel:
@@ -52,8 +56,9 @@ def judge_against(
     ModelError if the run is an adapter on other weights than those of ``origin``.
 
     Args:
-        metric: the result of `train.metric`, which is measured anew only if ``tests`` names one.
-        tests: values for the section `train`.
+        tests: values for the section `train`. The metric is measured only if they name one, or after a repair.
+        eval_path: a file that replaces the held-out rows.
+        is_edited: whether the files of the saved model were changed, so that its own tokenizer and template count.
         is_full: whether to check the responses to all prompts.
         repaired_model: where to save a repaired model, if the run's is damaged and a repair makes it sound. The result
             is then about that one.
@@ -61,42 +66,38 @@ def judge_against(
     run = read_run(folder)
     stored = RunDirectory(folder).read_recipe()
     stored["train"] |= tests
-    recipe = resolve(stored).recipe
-    bases = {identify_model(find_base_origin(path)) for path in (str(folder), origin)}
-    if recipe.model.adapter is not None and len(bases) > 1:
-        raise ModelError(f"{folder} is an adapter on other weights than those of {origin}")
+    if eval_path is not None:
+        stored["data"] |= {"eval_path": eval_path, "eval_fraction": 0.0}
+    if is_edited:
+        stored["model"]["tokenizer"] = str(RunDirectory(folder).model)
+    stage, final = _load_both(run, stored, origin, scratch)
+    recipe = stage.recipe
 
-    final = Candidate(run.summary["verdict"].get("step") or run.summary["steps"])
-    _store_weights(_load(recipe, str(folder), run.manifest, scratch), final)
-    release_memory()
-
-    stage = _load(recipe, origin, run.manifest, scratch)
-    if limit := run.summary.get("raised_limit"):
-        stage.raise_response_limit(limit)
-    stage.position.clock.tokens = run.summary.get("tokens", 0)
-    own = Verdict.from_summary(run.summary)
-    rows = _find_own_gain(folder, final) if own.scale is None and not run.is_repaired else {}
-    evidence = _SwappedWeights(stage, {final: folder}, rows, is_full=is_full)
+    own = load_findings(run).sections
+    is_as_logged = own.scale is None and not run.is_repaired and not is_edited and eval_path is None
+    rows = _find_own_gain(folder, final) if is_as_logged else {}
+    evidence = _SwappedWeights(stage, {} if is_edited else {final: folder}, rows, is_full=is_full)
+    if eval_path is not None:
+        run = replace(run, manifest=run.manifest | {"seen_heldout": count_seen_heldout(stage)})
 
     def judge(candidate: Candidate) -> JudgedModel:
         record = None
-        if tests.get("metric") is not None or (candidate.is_repaired and metric is not None):
+        if recipe.train.metric is not None and ("metric" in tests or candidate.is_repaired):
             inputs = follow_manifest(PythonInputs(), run.manifest)
             record = HeldoutMetric(stage, inputs, evidence.use).compare(candidate)
 
         first = evidence.evaluate(START)
         last = evidence.evaluate(candidate)
         check = check_candidate(evidence, candidate, "verdict")
-        verdict = judge_model(run, first, last, check, metric=metric if record is None else summarise_metric(record))
+        findings = examine_model(run, first, last, check)
 
         # The limit is about the last run alone, and the other fields describe how its weights came about.
-        verdict = replace(
-            verdict, limit=None, selection=own.selection, scale=own.scale, learning=own.learning, actions=own.actions
-        )
-        return JudgedModel(candidate, verdict, check, metric=record)
+        history = {name: getattr(own, name) for name in ("selection", "scale", "learning", "actions", "salvage")}
+        findings.sections = replace(findings.sections, limit=None, **history)
+        return JudgedModel(run, candidate, findings, check, metric=record)
 
     judged = judge(final)
-    if repaired_model is None or judged.verdict.result is not Result.DAMAGED:
+    if repaired_model is None or not judged.findings.grounds.is_damaged:
         return judged
     try:
         return _repair(stage, evidence, judged, judge, repaired_model)
@@ -104,8 +105,39 @@ def judge_against(
         raise
     except Exception as error:  # A failed repair must not cost the finding that the model is damaged.
         reason = error.message if isinstance(error, FairleadError) else describe_error(error)
-        judged.verdict.warnings.append(f"The damage could not be repaired: {reason}")
+        judged.findings.sections.warnings.append(f"The damage could not be repaired: {reason}")
         return judged
+
+
+def measure_metric(folder: Path, origin: str, scratch: Path, source: Any) -> MetricRecord:
+    """Score the responses of the run's model and of ``origin`` with a metric, and measure nothing else."""
+    run = read_run(folder)
+    stored = RunDirectory(folder).read_recipe()
+    stored["train"]["metric"] = source
+    stage, final = _load_both(run, stored, origin, scratch)
+
+    inputs = follow_manifest(PythonInputs(), run.manifest)
+    with stage.toolbox or nullcontext():
+        return HeldoutMetric(stage, inputs, partial(_use_weights, stage)).compare(final)
+
+
+def _load_both(run: Run, stored: Mapping[str, Any], origin: str, scratch: Path) -> tuple[RunContext, Candidate]:
+    """Return a context with the weights of ``origin``, and the candidate that stands for those of the run."""
+    recipe = resolve(stored).recipe
+    bases = {identify_model(find_base_origin(path)) for path in (str(run.path), origin)}
+    if recipe.model.adapter is not None and len(bases) > 1:
+        raise ModelError(f"{run.path} is an adapter on other weights than those of {origin}")
+
+    final = Candidate(run.summary.get("verdict", {}).get("step") or run.summary["steps"])
+    _store_weights(_load(recipe, str(run.path), run.manifest, scratch), final)
+    release_memory()
+
+    stage = _load(recipe, origin, run.manifest, scratch)
+    _store_weights(stage, START)
+    if limit := run.summary.get("raised_limit"):
+        stage.raise_response_limit(limit)
+    stage.position.clock.tokens = run.summary.get("tokens", 0)
+    return stage, final
 
 
 def _repair(
@@ -133,14 +165,16 @@ def _repair(
     training = f"{NUM_STEPS} steps of DPO against {len(pairs)} of its own defective responses"
     has_gain = repaired.verdict.result in (Result.IMPROVED, Result.SPECIALISED, Result.UNCONFIRMED)
     if not has_gain:
-        damaged.verdict.warnings.append(f"A repair with {training} gave the verdict: {repaired.verdict.title}.")
+        warning = f"A repair with {training} gave the verdict: {repaired.verdict.title}."
+        damaged.findings.sections.warnings.append(warning)
         return damaged
 
     with evidence.use(candidate):
         save_weights(stage, target)
     action = f"The model was repaired with {training}."
-    repaired.verdict.add_cause(action)
-    repaired.verdict.actions = [*(repaired.verdict.actions or ()), f"{damage[0].describe()} {action}"]
+    sections = repaired.findings.sections
+    sections.actions = [*(sections.actions or ()), f"{damage[0].describe()} {action}"]
+    repaired.findings.notes.append(action)
     return repaired
 
 
@@ -182,27 +216,27 @@ def _store_weights(stage: RunContext, candidate: Candidate) -> None:
     write(folder, "model", stage.models.trainable, stage.ranks)
 
 
+@contextmanager
+def _use_weights(stage: RunContext, candidate: Candidate) -> Iterator[None]:
+    load_weights(_locate_weights(stage, candidate), stage.models.trainable)
+    stage.position.clock.step = candidate.step  # At step 0, an evaluation takes the policy for the reference.
+    yield
+
+
 class _SwappedWeights:
     """The `Evidence` on the weights that a stage was loaded with, and on others that `_store_weights` has written."""
 
     def __init__(
         self, stage: RunContext, saved: Mapping[Candidate, Path], rows: Mapping[Candidate, Row], *, is_full: bool
     ) -> None:
-        _store_weights(stage, START)
         self._stage = stage
+        self.use = partial(_use_weights, stage)
         # Building an evaluation may compute the reference's log-probabilities, which known rows make unnecessary
         # unless the model is repaired. Full weights are their own reference only until they are first swapped.
         self._evaluate = None if rows and stage.models.is_peft else self._build_evaluation()
         is_checked = is_full or can_check_responses(stage)
         self.check = ResponseCheck(stage, self.use, is_full=is_full, saved=saved) if is_checked else None
         self._rows = dict(rows)
-
-    @contextmanager
-    def use(self, candidate: Candidate) -> Iterator[None]:
-        stage = self._stage
-        load_weights(_locate_weights(stage, candidate), stage.models.trainable)
-        stage.position.clock.step = candidate.step  # At step 0, an evaluation takes the policy for the reference.
-        yield
 
     def _build_evaluation(self) -> Evaluate:
         return build_evaluation(find(self._stage.recipe.algorithm), self._stage, PythonInputs())

@@ -14,17 +14,19 @@ from fairlead.algorithms.shared.offline import reference
 from fairlead.errors import ConfigError, RunError
 from fairlead.models.precision import use_matmul_precision
 from fairlead.results.diagnostics.outcome import Verdict
+from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.diagnostics.selection import Candidate
 from fairlead.results.diagnostics.user_metric import read_record
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.moved import update_moved_paths
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.afterwards.fork import enter_project, get_location
-from fairlead.run.afterwards.revision import keep_findings, store_verdict
-from fairlead.run.arguments import read_arguments, read_settings
+from fairlead.run.afterwards.revision import add_measurement
+from fairlead.run.arguments import read_arguments
+from fairlead.run.ending.evidence_files import FINGERPRINT_KEY, EvidenceFiles, load_findings, upgrade_evidence
 from fairlead.run.ending.judging import VerdictWriter
-from fairlead.run.ending.metric import HeldoutMetric
-from fairlead.run.ending.save import JudgedModel, save_measurements
+from fairlead.run.ending.metric import HeldoutMetric, is_outdated
+from fairlead.run.ending.save import JudgedModel
 from fairlead.run.ending.selector import SavedWeights, compare_weights, get_overoptimisation
 from fairlead.run.inputs.command import describe_follow_up
 from fairlead.run.inputs.data import PythonInputs
@@ -66,20 +68,21 @@ class FinishedRun:
     candidates: Candidates
     evaluate: Evaluate
     summary: Mapping[str, Any]
+    sections: Verdict
+    """What was measured on the saved weights before."""
     inputs: PythonInputs
     has_edited_code: bool
     has_new_metric: bool
-    """Whether the command names a `train.metric`. Otherwise the stored scores of the saved model still hold."""
+    """Whether the command names a `train.metric`. Otherwise the stored scores hold, unless the metric was edited."""
 
     @property
-    def verdict(self) -> Verdict:
-        """The verdict that the run had when it was opened."""
-        return Verdict.from_summary(self.summary)
+    def evidence(self) -> EvidenceFiles:
+        return EvidenceFiles(self.stage.folder, self.summary[FINGERPRINT_KEY])
 
     @property
     def saved(self) -> Candidate:
         """The weights in `model/`."""
-        selection = self.verdict.selection
+        selection = self.sections.selection
         return Candidate(selection.step, selection.scale) if selection else Candidate(self.summary["steps"])
 
     def compare(
@@ -93,7 +96,9 @@ class FinishedRun:
         evidence = RunEvidence(stage, self.candidates, self.evaluate, check, has_edited_code=self.has_edited_code)
 
         # The metric is opened first, so that a mistake in it costs no time.
-        stored = None if self.has_new_metric else stage.ranks.broadcast(lambda: read_record(stage.folder))
+        stored = stage.ranks.broadcast(self.evidence.read_metric)
+        if self.has_new_metric or is_outdated(stored, stage.recipe.train.metric) or "eval_path" in (stored or ()):
+            stored = None
         records = {} if stored is None else {self.saved: stored}
         metric = None
         if stage.recipe.train.metric is not None and (stored is None or alternatives):
@@ -109,20 +114,21 @@ class FinishedRun:
             records[selected] = metric.compare(selected)
         return selected, VerdictWriter(directory, evidence, decision, records)
 
-    def replace_verdict(self, judged: JudgedModel) -> None:
-        """Store a new verdict on the saved weights, without losing what only the earlier one has found."""
-        if self.stage.ranks.is_main_process:
-            save_measurements(RunDirectory(self.stage.folder), judged)
-            store_verdict(self.stage.folder, keep_findings(self.verdict, judged.verdict))
+    def add_measurement(self, judged: JudgedModel) -> None:
+        """Store new evidence on the saved weights, and publish their verdict."""
+        stage = self.stage
+        judged.findings.sections.salvage = describe_follow_up("salvage", RunDirectory(stage.folder))
+        if stage.ranks.is_main_process:
+            add_measurement(stage.folder, self.evidence.fingerprint, judged.findings, judged.responses, judged.metric)
 
 
-def read_tests(directory: RunDirectory, settings: Mapping[str, Any] | Sequence[str]) -> dict[str, Any]:
+def read_tests(directory: RunDirectory, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the metric and the judge that a command on a finished run sets, by their names in the section `train`."""
-    values = read_settings(settings)
     if unknown := sorted(values.keys() - {"train.metric", "train.judge"}):
         raise ConfigError(
             f"{unknown[0]} cannot be changed after {directory.path} has finished",
-            hint="only train.metric and train.judge can; `fairlead fork` continues a run with other settings",
+            hint="only train.metric, train.judge and, for `fairlead check`, data.eval_path can; `fairlead fork` "
+            "continues a run with other settings",
         )
     return {key.removeprefix("train."): value for key, value in values.items()}
 
@@ -164,7 +170,7 @@ def open_finished(
 
 def _read_final_summary(directory: RunDirectory) -> dict[str, Any]:
     summary: dict[str, Any] = directory.read_json("summary.json") if directory.summary.is_file() else {}
-    if summary.get("status") != "finished":
+    if summary.get("status") != "finished" or not directory.model.is_dir():
         raise RunError(
             f"{directory.path} has not finished", hint=f"continue it with `fairlead resume {directory.path}`"
         )
@@ -183,6 +189,7 @@ def _load(
         messages.recording_to(directory.log) if ranks.is_main_process else nullcontext(),
     ):
         # Directly after `train`, the main process may write the summary until the ranks have connected again.
+        ranks.broadcast(lambda: upgrade_evidence(directory.path))
         summary = _read_final_summary(directory)
         hashes = fingerprint_inputs(recipe, inputs, manifest.get("inputs", {}))
         require_same_inputs(directory, hashes)
@@ -201,7 +208,10 @@ def _load(
                 evaluate = build_evaluation(algorithm, stage, inputs)
                 with _open_candidates(stage, summary) as candidates:
                     has_edited_code = bool(list_edits(manifest, hashes))
-                    run = FinishedRun(stage, candidates, evaluate, summary, inputs, has_edited_code, has_new_metric)
+                    sections = load_findings(read_run(directory.path)).sections
+                    run = FinishedRun(
+                        stage, candidates, evaluate, summary, sections, inputs, has_edited_code, has_new_metric
+                    )
                     _require_saved_weights(run)
                     yield run
         finally:

@@ -6,19 +6,20 @@ import json
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import chdir, contextmanager
+from contextlib import chdir, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from fairlead.config.files import parse_override
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.errors import CheckpointError, ConfigError, DataError, ModelError, RunError
-from fairlead.results.diagnostics import damage
+from fairlead.errors import CheckpointError, ConfigError, DataError, MemoryLimitError, ModelError, RunError
+from fairlead.results.diagnostics import damage, user_metric
 from fairlead.results.diagnostics.overoptimisation import assess_run
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory, tree_sha256
 from fairlead.results.tracking.moved import update_moved_paths
+from fairlead.results.tracking.run_directory import MARKER
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.loading.manifest import fingerprint_inputs, format_now, require_objects
 from fairlead.run.settings.identity import flatten_recipe, is_free
@@ -54,7 +55,7 @@ CHANGEABLE_SETTINGS = ("data.workers", "data.cache", "data.eval_path")
 
 
 def resume(path: Path, settings: Sequence[str] = ()) -> RunResult:
-    """Resume a run from its last checkpoint. With ``at=STEP``, remove everything after that step and resume there.
+    """Resume a run from its last checkpoint. With ``at=STEP``, go back to that step and resume there.
 
     Raises ConfigError for a setting that could affect the result, and RunError for a step without a checkpoint.
     """
@@ -71,9 +72,9 @@ def resume(path: Path, settings: Sequence[str] = ()) -> RunResult:
     require_objects(directory)
     with enter_project(directory.path, get_location(recipe, directory)) as folder:
         directory = RunDirectory(folder)
-        if step is not None:
-            rewind(directory, _parse_step(step))
-        return run_stage(_filter_warnings(resolve(recipe, overrides), directory), folder=folder)
+        resolved = _filter_warnings(resolve(recipe, overrides), directory)
+        with nullcontext() if step is None else rewind(directory, _parse_step(step)):
+            return run_stage(resolved, folder=folder)
 
 
 def fork(path: Path, settings: Sequence[str]) -> RunResult:
@@ -146,23 +147,70 @@ def _filter_warnings(resolved: ResolvedRecipe, original: RunDirectory, changed: 
     return replace(resolved, warnings=tuple(kept))
 
 
-def rewind(directory: RunDirectory, step: int) -> None:
-    """Remove everything that a run wrote after a step. If this is killed, the run can still be resumed."""
+@contextmanager
+def rewind(directory: RunDirectory, step: int) -> Iterator[None]:
+    """Take a run back to a step, for a block that resumes it. If the run refuses to resume, this is undone.
+
+    Its later models are moved to `_replaced/` as a run of their own. If this is killed, the run can still be resumed.
+    """
+    if (directory.path / MARKER).is_file() and directory.model.is_dir():
+        raise RunError(
+            f"{directory.path} is a finished stage of a pipeline, whose later stages and verdict depend on its model",
+            hint=f"continue a copy with `fairlead fork {directory.path} at={step} run.directory=runs`",
+        )
+
     with directory.lock(), messages.recording_to(directory.log):
         checkpoint = _find_checkpoint(directory, step)
-        results = (directory.summary, directory.model, directory.best, directory.evaluation, directory.report)
-        results = (*results, directory.path / damage.FILE_NAME)
-        # Results go first, then the newest checkpoints, then rounds, so what remains is always a consistent run.
-        obsolete = [path for path in results if path.exists()]
-        obsolete += [path for path in reversed(list_checkpoints(directory.checkpoints)) if _get_step(path) > step]
-        obsolete += [path for path in _list_rounds(directory) if int(path.name) >= _read_next_round(checkpoint)]
-        names = ", ".join(str(path.relative_to(directory.path)) for path in obsolete)
-        messages.log(f"{directory.path} goes back to step {step}; removed: {names or 'nothing'}")
-        for path in obsolete:
-            if path.is_dir():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
+        aside = RunDirectory(directory.find_replaced_folder("before-resume"))
+        moved = _set_aside(directory, aside, checkpoint)
+
+    is_refused = False
+    try:
+        yield
+    except (ConfigError, DataError, ModelError, CheckpointError, RunError, MemoryLimitError):
+        has_progressed = directory.model.is_dir() or list_checkpoints(directory.checkpoints)[-1:] != [checkpoint]
+        is_refused = not has_progressed
+        raise
+    finally:
+        if is_refused:
+            _put_back(directory, aside, moved)
+        for folder in (aside.checkpoints, aside.rounds) if aside.model.is_dir() else (aside.path,):
+            shutil.rmtree(folder, ignore_errors=True)
+        with suppress(OSError):  # It is not empty if it has a model.
+            aside.path.parent.rmdir()
+
+
+def _set_aside(directory: RunDirectory, aside: RunDirectory, checkpoint: Path) -> list[Path]:
+    """Move what was written after a checkpoint, and return the relative paths. The settings and logs are copied."""
+    step = _get_step(checkpoint)
+    results = [directory.summary, directory.model, directory.best, directory.evaluation, directory.report]
+    results += [directory.path / name for name in (damage.FILE_NAME, user_metric.FILE_NAME)]
+
+    # Results go first, then the newest checkpoints, then rounds, so what remains is always a consistent run.
+    later = [path for path in results if path.exists()]
+    later += [path for path in reversed(list_checkpoints(directory.checkpoints)) if _get_step(path) > step]
+    later += [path for path in _list_rounds(directory) if int(path.name) >= _read_next_round(checkpoint)]
+    names = [path.relative_to(directory.path) for path in later]
+
+    kept = f"; its later model is kept in {aside.path}" if directory.model.is_dir() else ""
+    messages.log(f"{directory.path} goes back to step {step}{kept}")
+    aside.path.mkdir()
+    for file in directory.path.glob("[!.]*"):
+        if file.is_file() and file not in later:
+            shutil.copyfile(file, aside.path / file.name)
+    for name in names:
+        (aside.path / name).parent.mkdir(exist_ok=True)
+        move(directory.path / name, aside.path / name)
+    return names
+
+
+def _put_back(directory: RunDirectory, aside: RunDirectory, names: Sequence[Path]) -> None:
+    for log in aside.path.glob("*.jsonl"):
+        move(log, directory.path / log.name)
+    for name in reversed(names):
+        shutil.rmtree(directory.path / name, ignore_errors=True)  # The run may have begun this round again.
+        move(aside.path / name, directory.path / name)
+    messages.log(f"{directory.path} is as it was before")
 
 
 def _copy_run(

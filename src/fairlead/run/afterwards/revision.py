@@ -1,109 +1,112 @@
-"""Replaces the verdict on a finished run, wherever it is shown. This module imports no torch."""
+"""Adds later evidence to a finished run, and to the pipeline that has delivered its model. It imports no torch."""
 
 from __future__ import annotations
 
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from fairlead.models.saving.card import README, write_card
-from fairlead.results.diagnostics import damage, user_metric
-from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
-from fairlead.results.diagnostics.runs import Run, as_mapping, read_run
-from fairlead.results.diagnostics.verdict import revise_result
+from fairlead.results.diagnostics import damage
+from fairlead.results.diagnostics.evidence import Findings
+from fairlead.results.diagnostics.outcome import Result
+from fairlead.results.diagnostics.runs import Run, read_run
+from fairlead.results.diagnostics.user_metric import MetricRecord, summarise_metric
 from fairlead.results.diagnostics.wording import format_change
-from fairlead.results.report import build_report
 from fairlead.results.tracking import RunDirectory
+from fairlead.run.ending.evidence_files import (
+    FINGERPRINT_KEY,
+    EvidenceFiles,
+    has_same_start,
+    lock_evidence,
+    publish_verdict,
+    upgrade_evidence,
+)
+from fairlead.utils import system
 
-REVISED_FILE = "revised.json"
-"""The file in the folder of a pipeline's `result` stage that keeps a later verdict when the pipeline is run again."""
 
+def add_measurement(
+    folder: Path,
+    fingerprint: str,
+    findings: Findings | None,
+    responses: damage.CheckRecord | None,
+    metric: MetricRecord | None,
+) -> None:
+    """Store what was measured on the model with this fingerprint, without losing what only earlier ones have found."""
+    files = EvidenceFiles(folder, fingerprint)
+    with lock_evidence(folder):
+        earlier = files.read_findings()
+        if findings is not None and earlier is not None:
+            findings.keep_from(earlier)
+        findings = findings or earlier
 
-def store_verdict(folder: Path, verdict: Verdict) -> None:
-    """Decide the result again, and write the verdict to the run and to the pipeline that has handed over its model."""
-    run = read_run(folder)
-    revise_result(run, verdict)
-    _write_verdict(run, verdict)
+        former = summarise_metric(files.read_metric())
+        if findings is not None and former is not None and metric is not None and former.metric != metric["name"]:
+            findings.sections.warnings.append(f"An earlier metric gave: {format_change(asdict(former))}.")
+
+        if responses is not None:
+            RunDirectory(folder).write_json(damage.FILE_NAME, responses)
+        if metric is not None:
+            files.write_metric(metric)
+        if findings is not None:
+            files.write_findings(findings)
+        publish_verdict(folder)
 
     if (home := find_home(folder)) is not None:
-        _write_verdict(home, _carry_over(run, verdict, home))
+        with lock_evidence(home.path):
+            _share_with_pipeline(read_run(folder), home, fingerprint)
+            publish_verdict(home.path)
 
 
 def find_home(folder: Path) -> Run | None:
-    """Return the pipeline whose result is the model of this run."""
+    """Return the pipeline that has delivered the model of this run."""
     parent = folder.parent if folder.name else folder.resolve().parent
     if not (parent / "pipeline.yaml").is_file():
         return None
+
+    upgrade_evidence(parent)
     home = read_run(parent)
-    return home if home.trained_in.resolve() == folder.resolve() and not home.is_repaired else None
+    is_its_stage = home.trained_in.resolve() == folder.resolve()
+    is_same_model = home.summary.get(FINGERPRINT_KEY) == read_run(folder).summary.get(FINGERPRINT_KEY)
+    return home if is_its_stage and is_same_model else None
 
 
-def has_same_start(run: Run, other: Run) -> bool:
-    return as_mapping(run.recipe.get("model")).get("path") == as_mapping(other.recipe.get("model")).get("path")
+def _share_with_pipeline(stage: Run, home: Run, fingerprint: str) -> None:
+    source = EvidenceFiles(stage.path, fingerprint)
+    target = EvidenceFiles(home.path, fingerprint)
+    later = source.read_findings()
+    earlier = target.read_findings()
+    if later is None or earlier is None:
+        return
+
+    if not has_same_start(stage, home):
+        # The pipeline compares the model with another start, so its figures stay. Damage is in the model itself.
+        earlier.take_damage(later)
+        earlier.sections.kept = later.sections.kept
+        earlier.alternative = later.alternative
+        target.write_findings(earlier)
+        return
+
+    later.keep_from(earlier)
+    point_commands_to(later, stage.path, home.path)
+    if later.grounds.objective is Result.IMPROVED and earlier.grounds.objective in (Result.UNCHANGED, Result.WORSE):
+        # The pipeline has compared the responses with the good ones.
+        later.grounds = replace(later.grounds, objective=earlier.grounds.objective)
+        later.sections.cause = earlier.sections.cause
+    target.write_findings(later)
+
+    if (stage.path / damage.FILE_NAME).is_file():
+        RunDirectory(home.path).write_json(damage.FILE_NAME, RunDirectory(stage.path).read_json(damage.FILE_NAME))
+
+    # If the scores are the same, the pipeline's record also says that they have chosen between its stages.
+    record = source.read_metric()
+    own = target.read_metric()
+    if record is not None and (own is None or (own["test"], own["pairs"]) != (record["test"], record["pairs"])):
+        target.write_metric(record)
 
 
-def keep_findings(earlier: Verdict, verdict: Verdict) -> Verdict:
-    """Return a new verdict on the same weights, with the evidence that only the ``earlier`` one has."""
-    verdict = replace(
-        verdict,
-        user_metric=verdict.user_metric or earlier.user_metric,
-        judge=verdict.judge or earlier.judge,
-        votes=earlier.votes,
-        kept=verdict.kept or earlier.kept,
-        actions=earlier.actions,
-    )
-    former = earlier.user_metric
-    if former and verdict.user_metric and former.metric != verdict.user_metric.metric:
-        verdict.warnings = [*verdict.warnings, f"An earlier metric gave: {format_change(asdict(former))}."]
-
-    # Damage that was found once is in the model, even if other prompts show less of it.
-    if earlier.result is Result.DAMAGED and verdict.is_usable:
-        return replace(
-            verdict, result=earlier.result, cause=earlier.cause, next=earlier.next, responses=earlier.responses
-        )
-    return verdict
-
-
-def _carry_over(run: Run, verdict: Verdict, home: Run) -> Verdict:
-    """Return the verdict on a pipeline's result after that on its last stage has changed."""
-    earlier = read_verdict(home.path)
-    if has_same_start(run, home):
-        revised = keep_findings(earlier, verdict)
-        revised.votes = earlier.votes or verdict.votes
-        if verdict.result is Result.IMPROVED and earlier.result in (Result.UNCHANGED, Result.WORSE):
-            revised.result = earlier.result  # The pipeline has compared the responses with the good ones.
-            revised.cause = earlier.cause
-        if user_metric.read_record(run.path) == user_metric.read_record(home.path):
-            revised.user_metric = earlier.user_metric  # Its interval allows for the choice between the stages.
-        revise_result(home, revised)
-
-        for name in (damage.FILE_NAME, user_metric.FILE_NAME):
-            if (run.path / name).is_file():
-                RunDirectory(home.path).write_json(name, RunDirectory(run.path).read_json(name))
-        return replace(revised, next=earlier.next) if revised.result is earlier.result and not revised.kept else revised
-
-    # The pipeline compares the model with another start, so its figures stay. Damage is in the model itself.
-    revised = replace(earlier, kept=verdict.kept, salvage=verdict.salvage)
-    if verdict.result is Result.DAMAGED:
-        revised = replace(revised, result=verdict.result, cause=verdict.cause, responses=verdict.responses)
-    return replace(revised, next=verdict.next) if verdict.result is Result.DAMAGED or verdict.kept else revised
-
-
-def _write_verdict(run: Run, verdict: Verdict) -> None:
-    directory = RunDirectory(run.path)
-    revised = {"verdict": verdict.as_dict()}
-    directory.write_json("summary.json", directory.read_json("summary.json") | revised)
-    if directory.model.is_dir():
-        card = directory.model / README
-        if card.is_file() and "upgrade" in directory.read_manifest():
-            directory.keep_original(card)  # The runs that began with this model may have hashed its card too.
-        write_card(directory.model, run.trained_in, verdict=verdict)
-
-    stages = as_mapping(run.summary.get("stages"))
-    for name in (name for name, stage in stages.items() if stage["verb"] == "result"):
-        RunDirectory(run.path / name).write_json(REVISED_FILE, revised)
-
-    report = run.path / "report.html"
-    if report.is_file():
-        trained = [name for name, stage in stages.items() if stage["verb"] == "train" and stage["status"] != "omitted"]
-        others = [run.path / name for name in trained if run.path / name != run.trained_in]
-        build_report([*others, run.path], report, title=run.path.name if stages else None)
+def point_commands_to(findings: Findings, stage: Path, home: Path) -> None:
+    """Let the commands that use or check the model of a stage name the folder in which it is delivered."""
+    sections = findings.sections
+    if sections.next == f"fairlead chat {system.quote(str(stage))}":
+        sections.next = f"fairlead chat {system.quote(str(home))}"
+    if sections.full_check == f"fairlead check {system.quote(str(stage))}":
+        sections.full_check = f"fairlead check {system.quote(str(home))}"

@@ -13,7 +13,7 @@ from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.afterwards.finished import FinishedRun, open_finished, read_tests
-from fairlead.run.arguments import AgentFunction, EnvironmentFactory
+from fairlead.run.arguments import AgentFunction, EnvironmentFactory, read_settings
 from fairlead.run.ending.save import JudgedModel, save_as_run
 from fairlead.run.ending.selector import list_earlier, list_weaker
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
@@ -55,12 +55,12 @@ def salvage(
     if (earlier.kept or earlier.recommends_best) and RunDirectory(directory.best).summary.is_file():
         return directory.best
 
-    tests = read_tests(directory, settings)
+    tests = read_tests(directory, read_settings(settings))
     sources = {"model": model, "tokenizer": tokenizer, "data": data, "eval_data": eval_data}
     episodes = {"tools": tools, "environment_factory": environment_factory, "agent": agent}
     with open_finished("salvage", directory, tests, sources, reward, reward_tokenizer, episodes) as finished:
         judged, is_found = _select_and_save(finished)
-        finished.replace_verdict(judged)
+        finished.add_measurement(judged)
         if is_found:
             finished.candidates.remove()
     return directory.best if is_found else None
@@ -72,7 +72,7 @@ def _select_and_save(run: FinishedRun) -> tuple[JudgedModel, bool]:
     directory = RunDirectory(stage.folder)
 
     # The search reads as many responses as the check that has led to the verdict.
-    responses = run.verdict.responses
+    responses = run.sections.responses
     check = None
     if responses is not None or can_check_responses(stage):
         is_full = bool(responses and responses.coverage and responses.coverage.is_full)
@@ -86,7 +86,7 @@ def _select_and_save(run: FinishedRun) -> tuple[JudgedModel, bool]:
 
     best = verdicts.judge(selected, directory.best)
     text = f"The saved model is that of {selected.describe()}."
-    best.verdict.selection = SavedModel(selected.step, selected.scale, text)
+    best.findings.sections.selection = SavedModel(selected.step, selected.scale, text)
     with run.candidates.use(selected):
         save_as_run(directory, directory.best, stage, best)
     return verdicts.judge_saved(best), True

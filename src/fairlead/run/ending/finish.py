@@ -67,7 +67,7 @@ class Ending:
             self._metric.score_start()
 
     def save_model(self) -> Row:
-        """Save `model/`, and return the verdict on it in its stored form."""
+        """Save `model/`, and return its fingerprint and its verdict as they are stored in summary.json."""
         stage = self._stage
 
         # The check can take long and can fail, so the trained model is saved before it.
@@ -89,24 +89,23 @@ class Ending:
 
         with stop_signals(self._checkpointer, messages.log):
             model = VerdictWriter(self._directory, evidence, decision, self._records).judge_saved(best=None)
-            model.verdict.warnings += self._warnings
-            model.verdict.actions = list_announced_actions(stage.folder)
-            self._add_commands(model.verdict)
+            sections = model.findings.sections
+            sections.warnings += self._warnings
+            sections.actions = list_announced_actions(stage.folder)
+            self._add_commands(sections)
 
             if saved.candidate != Candidate(stage.step()):  # A Python caller receives the model in memory.
                 self._candidates.load(saved.candidate)
-            if stage.ranks.is_main_process:
-                save_judgement(self._directory, model)
-        return stage.ranks.broadcast(model.verdict.as_dict)
+            judgement = save_judgement(self._directory, model) if stage.ranks.is_main_process else {}
+        return stage.ranks.broadcast(lambda: judgement)
 
-    def _add_commands(self, verdict: Verdict) -> None:
-        if not verdict.is_usable and self._stage.trains_responses:
-            verdict.salvage = describe_follow_up("salvage", self._directory)
+    def _add_commands(self, sections: Verdict) -> None:
+        if self._stage.trains_responses:
+            sections.salvage = describe_follow_up("salvage", self._directory)
 
-        coverage = verdict.responses and verdict.responses.coverage
-        is_incomplete = self._check is not None and not (coverage and coverage.is_full)
-        if is_incomplete and verdict.is_usable:
-            verdict.full_check = describe_follow_up("check", self._directory)
+        coverage = sections.responses and sections.responses.coverage
+        if self._check is not None and not (coverage and coverage.is_full):
+            sections.full_check = describe_follow_up("check", self._directory)
 
     def _save_weights(self, candidate: Candidate) -> None:
         stage = self._stage

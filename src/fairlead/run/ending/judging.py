@@ -11,8 +11,8 @@ from fairlead.results.diagnostics.learning import read_learning
 from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.diagnostics.selection import START, Candidate
-from fairlead.results.diagnostics.user_metric import MetricRecord, summarise_metric
-from fairlead.results.diagnostics.verdict import judge_model, mark_overoptimised
+from fairlead.results.diagnostics.user_metric import MetricRecord
+from fairlead.results.diagnostics.verdict import examine_model, mark_overoptimised
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.ending.save import JudgedModel
 from fairlead.run.ending.selector import Decision
@@ -56,60 +56,63 @@ class VerdictWriter:
 
         check = selection.checks.get(candidate)
         record = self._records.get(candidate)
-        metric = summarise_metric(record, num_tried)
-        verdict = judge_model(
-            self._run, before, after, check, num_tried=num_tried, learning=self._learning, metric=metric
-        )
-        if verdict.result is Result.IMPROVED and path != self._directory.path:
-            verdict.next = f"fairlead chat {system.quote(str(path))}"
+        if record is not None:
+            record = record.copy()
+            record["num_tried"] = num_tried
+
+        findings = examine_model(self._run, before, after, check, num_tried=num_tried, learning=self._learning)
+        if findings.grounds.objective is Result.IMPROVED and path != self._directory.path:
+            findings.sections.next = f"fairlead chat {system.quote(str(path))}"
         if candidate.scale < 1:
-            verdict.scale = candidate.scale
-        return JudgedModel(
-            candidate, verdict, check, evidence.metrics.get(candidate), evidence.rows.get(candidate), record
-        )
+            findings.sections.scale = candidate.scale
+
+        run = replace(self._run, path=path)
+        metrics = evidence.metrics.get(candidate)
+        return JudgedModel(run, candidate, findings, check, metrics, evidence.rows.get(candidate), record)
 
     def judge_saved(self, best: JudgedModel | None) -> JudgedModel:
         """Judge the weights in `model/`, and say what to use instead. ``best`` is another model that is in `best/`."""
         decision = self._decision
         candidate = decision.saved.candidate
         model = self.judge(candidate, self._directory.path)
-        verdict = model.verdict
+        findings = model.findings
         text = f"The saved model is that of {candidate.describe()}."
-        verdict.selection = SavedModel(candidate.step, candidate.scale, text)
+        findings.sections.selection = SavedModel(candidate.step, candidate.scale, text)
         if best is not None:
-            verdict.kept = KeptModel(best.candidate.step, best.candidate.scale, best.verdict.result)
+            findings.sections.kept = KeptModel(best.candidate.step, best.candidate.scale, best.verdict.result)
 
         if self._explain_overoptimisation(model, best):
             return model
         if best is not None:
-            verdict.add_cause(
+            cause = (
                 f"The model of {best.candidate.describe()} is in {self._directory.best}; use that path instead. "
                 f"Compared with the starting model, its verdict is: {best.verdict.title}."
             )
-            verdict.next = best.verdict.next
+            findings.alternative = (cause, best.verdict.next)
         elif decision.selection.reason and decision.has_searched:
-            verdict.add_cause("No undamaged model that is better than the start was kept; use the starting model.")
+            cause = "No undamaged model that is better than the start was kept; use the starting model."
+            findings.alternative = (cause, "")
         elif decision.overruled is not None:
-            verdict.warnings.append(decision.overruled.evidence)
+            findings.sections.warnings.append(decision.overruled.evidence)
         return model
 
     def _explain_overoptimisation(self, saved: JudgedModel, best: JudgedModel | None) -> bool:
         """Say in the verdict where the model from before an over-optimisation is. Return whether that applies."""
         logs = self._decision.overoptimisation
-        verdict = saved.verdict
+        findings = saved.findings
         if logs is None:
             return False
 
         if logs.best_step == saved.candidate.step:
             is_trained = logs.best_step > 0
-            mark_overoptimised(self._run, verdict, logs, "model", verdict.result if is_trained else None)
+            mark_overoptimised(self._run, findings, logs, "model", saved.verdict.result if is_trained else None)
         elif best is None:
             mark_overoptimised(
-                self._run, verdict, logs, folder=None, result=None, was_tried=self._decision.has_searched
+                self._run, findings, logs, folder=None, result=None, was_tried=self._decision.has_searched
             )
         elif best.candidate.scale == 1:
             logs = replace(logs, best_step=best.candidate.step)
-            mark_overoptimised(self._run, verdict, logs, "best", best.verdict.result)
+            mark_overoptimised(self._run, findings, logs, "best", best.verdict.result)
         else:
             return False  # A scaled update is not the model of an earlier step.
         return True

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -26,8 +28,11 @@ from fairlead.rollout.sampling.requests import Job
 from fairlead.run.inputs.data import PythonInputs, load_splits
 from fairlead.run.monitoring.content_judge import refuse_trained_reward
 from fairlead.run.monitoring.other_prompts import add_answer
+from fairlead.run.settings.code_hashes import hash_code
+from fairlead.run.settings.input_hashes import identify_named_inputs
 from fairlead.types import Prompt
 from fairlead.utils.devices import keep_random_state
+from fairlead.utils.imports import load_callable
 
 SIGNATURES = "a metric takes (prompt, response), or the arguments of a reward function, and returns numbers or booleans"
 
@@ -62,6 +67,7 @@ class HeldoutMetric:
             list(map(_shorten_name, sources(source))), stage.renderer, device=stage.models.device
         )
         self._name = self._reward.name
+        self._fingerprint = fingerprint_metric(source)
         try:
             check_prompts(self._reward, self._rows)
         except ConfigError as error:
@@ -111,7 +117,8 @@ class HeldoutMetric:
                         score_after=after.score,
                     )
                 )
-        return MetricRecord(name=self._name, source=self._stage.recipe.train.metric, pairs=pairs)
+        source = self._stage.recipe.train.metric
+        return MetricRecord(name=self._name, source=source, test=self._fingerprint, num_tried=1, pairs=pairs)
 
     def _hash_prompts(self, prompts: Sequence[Prompt]) -> list[str]:
         """An environment makes another problem from each row, even if the rows are equal."""
@@ -135,6 +142,29 @@ class HeldoutMetric:
         values = chain.from_iterable(stage.ranks.gather(local))
         responses = open_baseline(stage).parse(rollouts)
         return [_Scored(each.prompt, each.text, value) for each, value in zip(responses, values, strict=True)]
+
+
+def fingerprint_metric(source: Any) -> str:
+    """Identify a metric by its settings and by the files that they name. Raises ConfigError if it cannot be imported.
+
+    The imported functions count too, because a process keeps running the old code after their file was edited.
+    """
+    parts = sources(source)
+    functions = [load_callable(each.function, "metric") for each in parts if isinstance(each, FunctionSource)]
+    files = list(identify_named_inputs({"reward": source}).values())
+    return hashlib.sha256(json.dumps([source, files, hash_code(functions)], default=str).encode()).hexdigest()
+
+
+def is_outdated(record: MetricRecord | None, source: Any) -> bool:
+    """Return whether the metric ``source`` has yet to be measured, given the ``record`` of the same model."""
+    if source is None:
+        return False
+    if record is None or record["source"] != source:
+        return True
+    try:
+        return record["test"] != fingerprint_metric(source)
+    except ConfigError:  # For example, it was defined in a notebook. Nothing suggests that it has changed.
+        return False
 
 
 def _shorten_name(source: Any) -> Any:

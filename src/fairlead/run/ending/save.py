@@ -21,10 +21,12 @@ from fairlead.errors import RunError, describe_error
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model
 from fairlead.results.diagnostics import damage, user_metric
+from fairlead.results.diagnostics.evidence import Findings, derive_verdict
 from fairlead.results.diagnostics.outcome import Verdict
-from fairlead.results.diagnostics.runs import Row
+from fairlead.results.diagnostics.runs import Row, Run
 from fairlead.results.diagnostics.selection import Candidate, Check
 from fairlead.results.tracking import RunDirectory
+from fairlead.run.ending.evidence_files import FINGERPRINT_KEY, EvidenceFiles, gather_verdict
 from fairlead.run.monitoring.other_prompts import save_heldout_prompts
 from fairlead.training.loop import Clock
 from fairlead.types import Text
@@ -34,13 +36,23 @@ from fairlead.utils.files import move
 
 @dataclass(frozen=True, slots=True)
 class JudgedModel:
+    run: Run
+    """The run whose model this is, or will be."""
     candidate: Candidate
-    verdict: Verdict
+    findings: Findings
     check: Check | None = None
     metrics: Mapping[str, float] | None = None
     """The metrics of its evaluation, if the run's logs lack them."""
     heldout: Row | None = None
     metric: user_metric.MetricRecord | None = None
+
+    @property
+    def verdict(self) -> Verdict:
+        return derive_verdict(self.run, self.findings, self.metric)
+
+    @property
+    def responses(self) -> damage.CheckRecord | None:
+        return None if self.check is None else self.check.record
 
 
 def write_model(directory: RunDirectory, stage: RunContext) -> None:
@@ -50,20 +62,24 @@ def write_model(directory: RunDirectory, stage: RunContext) -> None:
             _write_model(directory, stage)
 
 
-def save_judgement(directory: RunDirectory, model: JudgedModel) -> None:
-    """Store the measured responses of the saved model, and add the verdict to its card."""
+def save_judgement(directory: RunDirectory, model: JudgedModel) -> Row:
+    """Store the evidence on the model that has just been saved, and return what it adds to summary.json."""
+    files = EvidenceFiles(directory.path)
     for name in (damage.FILE_NAME, user_metric.FILE_NAME):
         (directory.path / name).unlink(missing_ok=True)
-    save_measurements(directory, model)
-    write_card(directory.model, directory.path, verdict=model.verdict)
-
-
-def save_measurements(directory: RunDirectory, model: JudgedModel) -> None:
-    """Store the responses that were measured. A file for which there are none stays as it is."""
-    if model.check is not None:
-        directory.write_json(damage.FILE_NAME, model.check.record)
+    if model.responses is not None:
+        directory.write_json(damage.FILE_NAME, model.responses)
     if model.metric is not None:
-        directory.write_json(user_metric.FILE_NAME, model.metric)
+        files.write_metric(model.metric)
+
+    # A run that was taken back may end with the same weights again, which may have been checked or voted on.
+    if (earlier := files.read_findings()) is not None and not model.findings.grounds.is_damaged:
+        model.findings.take_damage(earlier)
+    files.write_findings(model.findings)
+    verdict = gather_verdict(model.run)
+
+    write_card(directory.model, directory.path, verdict=verdict)
+    return {FINGERPRINT_KEY: files.fingerprint, "verdict": verdict.as_dict()}
 
 
 def save_as_run(directory: RunDirectory, path: Path, stage: RunContext, model: JudgedModel) -> None:
@@ -106,11 +122,11 @@ def _write_run(parent: RunDirectory, run: RunDirectory, stage: RunContext, model
     run.write_text("recipe.yaml", yaml.safe_dump(recipe, sort_keys=False, allow_unicode=True))
     run.write_json("manifest.json", manifest | {"name": recipe["run"]["name"], "steps": step})
     _write_model(run, stage)
-    save_judgement(run, model)
+    judgement = save_judgement(run, model)
     clock = Clock(step, latest["tokens"], latest["seconds"])
     reason = f"this is {model.candidate.describe()} of {parent.path.name}"
     summary = build_summary(run, manifest["algorithm"], clock, "finished", reason)
-    run.write_json("summary.json", summary | {"verdict": model.verdict.as_dict()})
+    run.write_json("summary.json", summary | judgement)
 
 
 def build_summary(

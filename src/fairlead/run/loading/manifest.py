@@ -152,7 +152,7 @@ def list_edits(manifest: Mapping[str, Any], inputs: Mapping[str, Entry]) -> list
     return sorted({*manifest.get("edited", ()), *list_edited_functions(manifest.get("inputs", {}), inputs)})
 
 
-def _count_seen_heldout(stage: RunContext) -> int:
+def count_seen_heldout(stage: RunContext) -> int:
     """Return the number of held-out prompts that the run trains on, or that an earlier run has trained on."""
     if not stage.eval_records or (stage.has_environment and len(set(stage.identify(stage.records))) < MIN_PROBLEMS):
         return 0  # Such an environment makes a new problem from each of its few rows.
@@ -219,7 +219,7 @@ def write_manifest(
             "notes": list(notes),
             **({"doubts": list(map(asdict, stage.doubts))} if stage.doubts else {}),
             "guards_heldout": previous.get("guards_heldout", not previous),
-            "seen_heldout": _count_seen_heldout(stage),
+            "seen_heldout": count_seen_heldout(stage),
             "heldout_prompts": previous.get("heldout_prompts", list(heldout_hashes)),
         },
     )
