@@ -43,7 +43,9 @@ def load(model: Location, *, device: str = "auto") -> LoadedModel:
         model: a run, a model or adapter folder, a GGUF file or a Hub ID.
         device: where the models run, such as "cpu" or "cuda". "auto" uses a GPU if there is one.
     """
-    models = load_policy(os.fspath(model), device=pick_device(device), shares_weights=False).models
+    policy = load_policy(os.fspath(model), device=pick_device(device), shares_weights=False)
+    models = policy.models
+    models.causal.generation_config.eos_token_id = policy.saved.complete_generation_config().get("eos_token_id")
     models.restore_attention()
     models.causal.config.use_cache = True
     return LoadedModel(models.network.eval(), models.tokenizer)
@@ -64,6 +66,8 @@ def generate(
 
         rows = fairlead.generate("runs/dpo", ["Why is the sea salty?"], num_samples=2, max_new_tokens=100)
         print(rows[0]["response"])
+
+    Rows are read and the model is asked as in its run: with its columns, system prompt, tools and length limit.
 
     Args:
         run: a run, a model folder or a Hub ID.

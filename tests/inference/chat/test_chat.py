@@ -63,7 +63,7 @@ def test_slash_commands_control_the_conversation(runs: Runs, run_chat: Any, tmp_
     file = tmp_path / "talk.jsonl"
     lines = ["/set max_new_tokens=4", "One?", "Two?", "/undo", "/again", f"/save {file}", "/system Be brief.", "/again",
              "/undo", "/nothing", "/set heat=3", "/set", "/save", "/quit", "never read"]  # fmt: skip
-    out, err = run_chat(*lines, model=str(runs.policy))
+    out, err = run_chat(*lines, model=str(runs.policy), settings={"temperature": 0.7})
     assert len(out) == 3 and out[2] != out[0]  # /again resampled the response to the first message.
     messages = ["removed: Two?", "policy: response 1 was not finished, so it and later turns are not saved",
             "0 rows added to", "started a new conversation with this system prompt",
@@ -100,7 +100,7 @@ def test_an_overlong_conversation_drops_its_oldest_turns(runs: Runs) -> None:
 
 
 def test_a_reward_model_and_invalid_settings_are_rejected(runs: Runs) -> None:
-    with pytest.raises(ModelError, match=r"is a reward model, .*\nhint: chat with a policy, and add --reward"):
+    with pytest.raises(ModelError, match=r"is a reward model .*\nhint: chat with a policy, and add --reward"):
         chat(str(runs.reward))
     for settings, message in (
         ({"heat": 1}, "no setting heat"),

@@ -1,15 +1,12 @@
-"""Tests for `fairlead export`: the output folder, error cases and the Ollama Modelfile."""
+"""Tests for `fairlead export`: the output folder and error cases."""
 
 from __future__ import annotations
 
 import json
 import os
-import shutil
 import stat
-import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import gguf
 import pytest
@@ -21,11 +18,8 @@ import fairlead
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError, RunError
 from fairlead.inference.export import describe, export
-from fairlead.inference.export.ollama import build_go_template, build_modelfile
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
-
-TURNS = [("system", "Be brief."), ("user", "Hi?"), ("assistant", "Hello."), ("user", "Bye!")]
 
 
 @pytest.fixture
@@ -59,7 +53,7 @@ def test_exports_contain_the_template_eos_and_sampling_settings_and_share_a_fold
         "chat_template", (folder / "chat_template.jinja").read_text()
     )
     assert metadata["tokenizer.ggml.eos_token_id"] == build_tiny_tokenizer().eos_token_id
-    assert metadata["general.sampling.temp"] == pytest.approx(0.7)
+    assert metadata["general.sampling.temp"] == 0  # The model decodes greedily.
     card = (tmp_path / "exports/tiny/README.md").read_text()
     assert "library_name: gguf" in card and "| tiny-Q8_0.gguf | q8_0 |" in card
     assert "ollama create tiny -f exports/tiny/Modelfile" in describe(second)
@@ -141,7 +135,9 @@ def test_a_killed_or_failed_export_does_not_block_the_next(folder: Path, capsys:
     Path("exports/tiny").mkdir(parents=True)
     Path("exports/tiny/.tiny-F16.gguf.partial").write_bytes(b"half")
     (folder / "chat_template.jinja").write_text("{{ messages[-1].content }}")
-    with pytest.raises(ModelError, match=r"cannot be translated for Ollama\nhint: export the model with --to gguf"):
+    with pytest.raises(
+        ModelError, match=r"cannot be translated for Ollama: it drops .*\nhint: export the model with --to gguf"
+    ):
         export(folder, "ollama")
     export(folder, "gguf")
     assert {path.name for path in Path("exports/tiny").iterdir()} == {"tiny-F16.gguf", "README.md", "export.json"}
@@ -174,49 +170,3 @@ def test_smaller_types_are_written_by_llama_quantize(
     assert Path(export(folder, "gguf", type="q4_k_m")["file"]).name == "tiny-Q4_K_M.gguf"
     with pytest.raises(ModelError, match="llama-quantize cannot write q9: unknown type Q9"):
         export(folder, "gguf", type="q9")
-
-
-# --- Ollama ----------------------------------------------------------------------------------------------------------
-
-GO = """package main
-import ("encoding/json"; "os"; "text/template")
-func main() {
-	type turn struct { Role, Content string }
-	var data struct { System string; Messages []turn }
-	json.NewDecoder(os.Stdin).Decode(&data)
-	text, _ := os.ReadFile(os.Args[1])
-	template.Must(template.New("").Parse(string(text))).Execute(os.Stdout, data)
-}
-"""
-
-
-def build_chat_tokenizer(name: str) -> Any:
-    """Return a tokenizer with the named chat template."""
-    chat_tokenizer = build_tiny_tokenizer()
-    chat_tokenizer.add_special_tokens({"additional_special_tokens": ["<|im_start|>", "<|im_end|>"]})
-    chat_tokenizer.chat_template = Renderer(chat_tokenizer, template=name, max_length=200).chat_template
-    return chat_tokenizer
-
-
-def test_the_modelfile_uses_the_training_template(folder: Path) -> None:
-    text = build_modelfile(folder, "tiny-F16.gguf")
-    assert text.startswith("FROM ./tiny-F16.gguf\n")
-    assert '{{ if eq .Role "system" }}System: {{ .Content }}{{ else if eq .Role "assistant" }}\n\nAnswer: ' in text
-    assert 'PARAMETER stop "<eos>"\nPARAMETER temperature 0.7\nPARAMETER top_p 0.9\n' in text
-
-
-@pytest.mark.skipif(shutil.which("go") is None, reason="Go is not installed")
-@pytest.mark.parametrize("name", ["chatml", "question-answer", "hh", "hash", "alpaca", "plain"])
-@pytest.mark.parametrize("turns", [TURNS, TURNS[1:], TURNS[1:2], TURNS[:2]])
-def test_the_go_template_renders_conversations_like_the_jinja_template(
-    name: str, turns: list[tuple[str, str]], tmp_path: Path
-) -> None:
-    chat_tokenizer = build_chat_tokenizer(name)
-    (tmp_path / "main.go").write_text(GO)
-    (tmp_path / "template").write_text(build_go_template(chat_tokenizer))
-    messages = [{"role": role, "content": content} for role, content in turns]
-    data = {"System": turns[0][1] if turns[0][0] == "system" else "", "Messages": messages}
-    written = subprocess.run(
-        ["go", "run", "main.go", "template"], cwd=tmp_path, input=json.dumps(data), capture_output=True, text=True
-    )
-    assert written.stdout == chat_tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)

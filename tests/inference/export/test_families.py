@@ -8,18 +8,21 @@ from typing import Any
 
 import pytest
 from tests import families
+from tests.inference.export.examples import save_qwen3_5
 from tests.tiny import build_tiny_tokenizer
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers
-from transformers import PreTrainedTokenizerFast
+from transformers import AutoConfig, PreTrainedTokenizerFast
 
+import fairlead
 from fairlead.errors import ModelError
-from fairlead.inference.export import gguf_file
+from fairlead.inference.export import describe, export, gguf_file
 from fairlead.inference.export.families import FAMILIES, build_metadata
 from fairlead.inference.export.gguf_file import write_gguf
 from fairlead.inference.export.llama_cpp import is_installed, run_server
 from fairlead.inference.export.verify import verify
 from fairlead.inference.export.vocabulary import convert_tokenizer
 from fairlead.models.loading.load import load_tokenizer
+from fairlead.models.loading.saved_model import open_saved_model
 
 CONFIGS: dict[str, dict[str, Any]] = {
     "gpt2": {"scale_attn_by_inverse_layer_idx": False},
@@ -43,6 +46,7 @@ CONFIGS: dict[str, dict[str, Any]] = {
     },
 }  # fmt: skip
 """Overrides for `tests.families` that remove settings unsupported by llama.cpp, or add rotary variants."""
+PLAIN_FAMILIES = sorted(FAMILIES.keys() - {"qwen3_5_text"})
 
 
 def save_family(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
@@ -55,17 +59,56 @@ def save_family(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Pat
 
 @pytest.mark.sample("llama3 positions")
 @pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
-@pytest.mark.parametrize("name", [*FAMILIES, *(name for name in CONFIGS if name.endswith("positions"))])
+@pytest.mark.parametrize("name", [*PLAIN_FAMILIES, *(name for name in CONFIGS if name.endswith("positions"))])
 def test_llama_cpp_matches_the_original_model(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = save_family(name, tmp_path / "model", monkeypatch)
-    write_gguf(folder, tmp_path / "model.gguf", "f32", about={"name": name})
-    verification = verify(tmp_path / "model.gguf", folder, "f32")
+    write_gguf(open_saved_model(folder), tmp_path / "model.gguf", "f32", about={"name": name})
+    verification = verify(tmp_path / "model.gguf", open_saved_model(folder), "f32")
     assert verification["same_tokens"] >= 0.95 * verification["tokens"] > 50
     assert verification["largest"] < 0.1
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("f32", {}),
+        ("f32", {"has_vision": True, "is_tied": True}),
+        ("f16", {"has_vision": True, "linear_num_value_heads": 2}),
+        ("q8_0", {"is_tied": True}),
+    ],
+)
+def test_llama_cpp_matches_qwen3_5(kind: str, options: dict[str, Any], tmp_path: Path) -> None:
+    result = export(save_qwen3_5(tmp_path / "model", **options), type=kind, out=tmp_path / "out")
+    verification = result["files"][Path(result["file"]).name]["verification"]
+    assert verification["same_tokens"] >= 0.9 * verification["tokens"] > 50
+    assert verification["largest"] < (0.3 if kind == "q8_0" else 0.02)
+    assert ("the file has only the text model" in describe(result)) == ("has_vision" in options)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
+def test_a_lora_run_on_qwen3_5_with_vision_is_exported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    settings = {"model.adapter": "lora", "train.steps": 2, "optim.learning_rate": 0.01, "data.eval_fraction": 0}
+    settings |= {"run.directory": tmp_path / "run", "train.num_samples": 0}
+    rows = [{"prompt": f"Count to {number}.", "response": "No."} for number in range(8)]
+    run = fairlead.train("sft", settings, model=save_qwen3_5(tmp_path / "base", has_vision=True), data=rows)
+    (entry,) = export(run.path, type="f32", out=tmp_path / "out")["files"].values()
+    assert entry["verification"]["largest"] < 0.02
+
+
+def test_qwen3_5_with_irregular_layers_is_refused() -> None:
+    config = AutoConfig.for_model(
+        "qwen3_5_text", num_hidden_layers=3, layer_types=["full_attention", "linear_attention", "full_attention"]
+    )
+    with pytest.raises(ModelError, match=r"has layer_types=.*\nhint: it supports only full attention at regular"):
+        build_metadata(config)
+
+
 def test_every_tested_family_except_opt_and_gpt_neo_can_be_exported() -> None:
-    assert set(FAMILIES) == set(families.CONFIGS) - {"opt", "gpt_neo"}
+    assert set(PLAIN_FAMILIES) == set(families.CONFIGS) - {"opt", "gpt_neo"}
 
 
 @pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
@@ -83,8 +126,8 @@ def test_a_bos_token_added_by_both_tokenizer_and_template_appears_once(
     )
     bos_tokenizer.chat_template = "{{ bos_token }}{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}"
     bos_tokenizer.save_pretrained(folder)
-    write_gguf(folder, tmp_path / "model.gguf", "f32", about={"name": "llama"})
-    assert verify(tmp_path / "model.gguf", folder, "f32")["conversations"] == 3
+    write_gguf(open_saved_model(folder), tmp_path / "model.gguf", "f32", about={"name": "llama"})
+    assert verify(tmp_path / "model.gguf", open_saved_model(folder), "f32")["conversations"] == 3
 
 
 def save_gemma(folder: Path) -> Path:
@@ -108,13 +151,13 @@ def save_gemma(folder: Path) -> Path:
 @pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
 def test_gemmas_indentation_is_decoded_as_spaces(tmp_path: Path) -> None:
     folder, file, code = save_gemma(tmp_path / "model"), tmp_path / "model.gguf", "if x:\n    if y:\n      return"
-    write_gguf(folder, file, "f32", about={"name": "gemma"})
+    write_gguf(open_saved_model(folder), file, "f32", about={"name": "gemma"})
     loaded = load_tokenizer(str(folder))
     ids = loaded(code, add_special_tokens=False).input_ids
     assert "▁▁▁▁" in loaded.convert_ids_to_tokens(ids)
     with run_server(file, context=512) as server:
         assert server.post("/detokenize", tokens=ids)["content"] == code
-    assert verify(file, folder, "f32")["decoded_texts"] == 13
+    assert verify(file, open_saved_model(folder), "f32")["decoded_texts"] == 13
 
 
 @pytest.mark.skipif(not is_installed(), reason="llama.cpp is not installed: pip install xllamacpp")
@@ -127,9 +170,9 @@ def test_a_file_that_decodes_to_different_text_fails_verification(
 
     monkeypatch.setattr(gguf_file, "convert_tokenizer", keep_markers)
     folder = save_gemma(tmp_path / "model")
-    write_gguf(folder, tmp_path / "model.gguf", "f32", about={"name": "gemma"})
+    write_gguf(open_saved_model(folder), tmp_path / "model.gguf", "f32", about={"name": "gemma"})
     with pytest.raises(ModelError, match=r"decodes tokens as '▁▁.*', but the tokenizer decodes them as '  "):
-        verify(tmp_path / "model.gguf", folder, "f32")
+        verify(tmp_path / "model.gguf", open_saved_model(folder), "f32")
 
 
 def test_settings_and_model_types_that_llama_cpp_does_not_support_are_refused() -> None:

@@ -80,7 +80,8 @@ def test_the_log_probabilities_include_the_penalties_the_bias_and_the_truncation
 
 def test_a_seed_repeats_its_choices_and_they_differ_from_each_other(client):
     def sample(**options):
-        return [choice["message"]["content"] for choice in post(client, n=3, max_tokens=8, **options)["choices"]]
+        choices = post(client, n=3, max_tokens=8, temperature=0.7, **options)["choices"]
+        return [choice["message"]["content"] for choice in choices]
 
     assert sample(seed=-1) == sample(seed=-1) != sample(seed=2)
     assert len({*sample(), *sample()}) == 6

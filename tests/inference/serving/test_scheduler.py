@@ -13,6 +13,7 @@ from tests.tiny import build_tiny_base, build_tiny_tokenizer
 from fairlead.data.rendering.render import Renderer
 from fairlead.inference.serving import scheduler
 from fairlead.inference.serving.served import ServedModel
+from fairlead.models.loading.generation import GenerationSettings
 from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.utils import devices
 
@@ -23,7 +24,8 @@ def build_model(*, can_join=True, context_length=256):
     models = build_models(build_tiny_base(dtype=torch.float64, context_length=context_length))
     if not can_join:
         models.fast_paths.disable("continuous_batching", "the test uses the fallback", quiet=True)
-    return ServedModel(models, Renderer(build_tiny_tokenizer(), template="plain", max_length=context_length))
+    renderer = Renderer(build_tiny_tokenizer(), template="plain", max_length=context_length)
+    return ServedModel(models, renderer, GenerationSettings(temperature=0.7, top_p=0.9))
 
 
 def ask(client, number):

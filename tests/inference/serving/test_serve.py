@@ -19,6 +19,7 @@ import fairlead
 from fairlead.errors import ConfigError, ModelError, RunError
 from fairlead.inference.serving import serve
 from fairlead.inference.serving.serve import list_tool_options
+from fairlead.models.loading.saved_model import open_saved_model
 
 MESSAGES = [{"role": "user", "content": "Do you like tea?"}]
 
@@ -147,4 +148,4 @@ def test_vllm_gets_no_tool_parser_for_a_template_without_tools(tmp_path):
     base.tokenizer.chat_template = "{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}"
     base.model.save_pretrained(tmp_path)
     base.tokenizer.save_pretrained(tmp_path)
-    assert list_tool_options(tmp_path) == []
+    assert list_tool_options(open_saved_model(tmp_path)) == []

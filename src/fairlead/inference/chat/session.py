@@ -11,16 +11,14 @@ from typing import Any, Self
 import torch
 
 from fairlead.errors import ModelError
-from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.images.markers import has_image_ids
-from fairlead.models.architecture import get_max_positions
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.episodes.turn_format import TurnFormat, build_tool_message
-from fairlead.rollout.policy import choose_sampling
+from fairlead.rollout.policy import load_policy, require_policy
+from fairlead.rollout.sampling.controls import Controls
 from fairlead.rollout.sampling.decoding import decoding
-from fairlead.rollout.sampling.responses import add_model_end_tokens
 from fairlead.types import Message, Prompt, Rollout
 
 MAX_TURNS = 10
@@ -56,20 +54,16 @@ class ChatSession:
     """A loaded policy and its conversation. Raises ModelError if ``path`` is not a policy."""
 
     def __init__(self, path: str, device: torch.device, toolbox: Toolbox | None = None) -> None:
-        run = open_model(path)
-        if run.role != "policy":
-            raise ModelError(
-                f"{path} is a reward model, so it cannot generate text",
-                hint=f"chat with a policy, and add --reward {path} to see this model's scores",
-            )
-        self.name = run.name
+        require_policy(path, hint=f"chat with a policy, and add --reward {path} to see this model's scores")
+        policy = load_policy(path, device=device)
+        self.name = policy.saved.name
+        self.generation = policy.saved.generation
         self.turns = list[Message]()
         self.cut: list[Message] = []
         """The responses that were cut off or are empty, and so must not be trained on."""
-        self._models = load_policy(run, device)
-        positions = get_max_positions(self._models.causal.config)
-        self._context_length = positions or run.recipe.data.max_length
-        self.renderer = add_model_end_tokens(self._models, run.renderer())
+        self._models = policy.models
+        self._context_length = policy.renderer.max_length
+        self.renderer = policy.renderer
         self._sampler = NativeSampler(self._models, self.renderer, rows=1)
         self._prepared: Any = None
         self._decoding = ExitStack()
@@ -118,8 +112,15 @@ class ChatSession:
             self._prepared = self._decoding.enter_context(decoding(self._models, "policy", is_lasting=True))
         longest = min(longest, self._context_length - len(ids))
         response = ChatResponse(prompt, ids)
-        sampling = choose_sampling(self._models, given, longest)
-        stream = self._sampler.stream(self._prepared, prompt, sampling=sampling, key=(seed, "chat", len(self.turns)))
+        settings = self.generation.override(given)
+        controls = Controls(repetition_penalty=settings.repetition_penalty, min_p=settings.min_p)
+        stream = self._sampler.stream(
+            self._prepared,
+            prompt,
+            sampling=settings.as_sampling(longest),
+            key=(seed, "chat", len(self.turns)),
+            controls=None if controls == Controls() else controls,
+        )
         try:
             for token in stream:
                 response.ids.append(token)

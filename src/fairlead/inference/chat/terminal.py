@@ -74,6 +74,8 @@ def chat(
     with ExitStack() as stack:
         for speaker in speakers:
             stack.enter_context(speaker.ready())
+            if unsupported := speaker.generation.unsupported:
+                _print_status(f"{speaker.name}: chat does not apply {', '.join(unsupported)}")
         score = load_scorer(reward, speakers[0], torch_device) if reward else None
         conversation = _Conversation(speakers, score, sampling, system)
         if sys.stdin.isatty():
@@ -156,6 +158,8 @@ class _Conversation:
             case "/again":
                 if question := self._undo():
                     self._seed += 1
+                    if all(speaker.generation.override(self._settings).is_greedy for speaker in self._speakers):
+                        _print_status("decoding is greedy; type /set temperature=0.7 to get different responses")
                     self._respond(question)
                 else:
                     _print_status("there is no response to regenerate")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -28,6 +29,17 @@ class Family:
     """Returns the metadata that is specific to this family."""
     fixed: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The configuration values for which llama.cpp supports no alternative."""
+    rename: Callable[[str], str] = lambda name: name
+    """Returns the name under which the gguf package knows a tensor."""
+
+
+def get_exported_config(config: Any) -> Any:
+    """Return the configuration of the part that is exported, which for Qwen3.5 is the text model."""
+    if config.model_type != "qwen3_5":
+        return config
+    text_config = copy.copy(config.get_text_config())
+    text_config.tie_word_embeddings = config.tie_word_embeddings
+    return text_config
 
 
 def build_metadata(config: Any) -> Settings:
@@ -154,7 +166,7 @@ def _interleave_rotary_pairs(config: Any, name: str, tensor: Tensor) -> Tensor:
 
 
 def _offset_norms(config: Any, name: str, tensor: Tensor) -> Tensor:
-    """Add 1 to the norm weights, because Gemma multiplies by 1 + weight."""
+    """Add 1 to the norm weights, because Gemma and Qwen3.5 multiply by 1 + weight."""
     return tensor + 1 if name.endswith("norm.weight") else tensor
 
 
@@ -168,6 +180,32 @@ def _reorder_qkv(config: Any, name: str, tensor: Tensor) -> Tensor:
     if name.split(".")[-2] != "query_key_value":
         return tensor
     return tensor.unflatten(0, (config.num_attention_heads, 3, -1)).transpose(0, 1).reshape(tensor.shape)
+
+
+def _convert_qwen3_5(config: Any, name: str, tensor: Tensor) -> Tensor:
+    """Convert the tensors of the gated delta rule, and add 1 to the other norm weights."""
+    _, is_linear, part = name.partition(".linear_attn.")
+    if not is_linear:
+        return _offset_norms(config, name, tensor)
+
+    def reorder(values: Tensor) -> Tensor:
+        """Neighbouring value heads share a key head in transformers, but llama.cpp cycles through the key heads."""
+        group_size = config.linear_num_value_heads // config.linear_num_key_heads
+        return values.unflatten(0, (config.linear_num_key_heads, group_size, -1)).transpose(0, 1).flatten(0, 2)
+
+    match part.removesuffix(".weight"):
+        case "in_proj_qkv" | "conv1d":
+            tensor = tensor.flatten(1)
+            values_start = 2 * config.linear_num_key_heads * config.linear_key_head_dim
+            return torch.cat([tensor[:values_start], reorder(tensor[values_start:])])
+        case "in_proj_z" | "in_proj_a" | "in_proj_b" | "dt_bias":
+            return reorder(tensor)
+        case "A_log":
+            return reorder(-tensor.exp())
+        case "out_proj":
+            return reorder(tensor.T).T
+        case _:
+            return tensor
 
 
 # --- metadata of individual families ---
@@ -214,6 +252,28 @@ def _describe_smollm3(config: Any) -> Settings:
     return {}
 
 
+def _describe_qwen3_5(config: Any) -> Settings:
+    layers = list(config.layer_types)
+    interval = layers.index("full_attention") + 1 if "full_attention" in layers else len(layers) + 1
+    if [kind == "full_attention" for kind in layers] != [(index + 1) % interval == 0 for index in range(len(layers))]:
+        raise _make_unsupported_error(config, f"layer_types={layers}", "full attention at regular intervals")
+    if config.linear_value_head_dim != config.linear_key_head_dim:
+        actual = f"linear_value_head_dim={config.linear_value_head_dim}"
+        raise _make_unsupported_error(config, actual, f"that of the keys, {config.linear_key_head_dim}")
+
+    # Text has the same position on all three axes of the RoPE, but llama.cpp needs each frequency to be on one.
+    num_frequencies = _describe_rope(config)["rope.dimension_count"] // 2
+    return {
+        "rope.dimension_sections": [*(len(range(axis, num_frequencies, 3)) for axis in range(3)), 0],
+        "full_attention_interval": interval,
+        "ssm.conv_kernel": config.linear_conv_kernel_dim,
+        "ssm.state_size": config.linear_key_head_dim,
+        "ssm.group_count": config.linear_num_key_heads,
+        "ssm.time_step_rank": config.linear_num_value_heads,
+        "ssm.inner_size": config.linear_num_value_heads * config.linear_value_head_dim,
+    }
+
+
 def _describe_cohere(config: Any) -> Settings:
     return {"logit_scale": float(config.logit_scale), "rope.scaling.type": "none"}
 
@@ -254,6 +314,13 @@ FAMILIES = {
     "phi3": Family("phi3", more=_describe_phi3, fixed=SILU),
     "qwen2": Family("qwen2", fixed=SILU),
     "qwen3": Family("qwen3", fixed=SILU),
+    "qwen3_5_text": Family(
+        "qwen35",
+        _convert_qwen3_5,
+        _describe_qwen3_5,
+        SILU | {"attention_bias": False},
+        rename=lambda name: name.replace(".dt_bias", ".dt_proj.bias"),
+    ),
     "smollm3": Family("smollm3", _interleave_rotary_pairs, _describe_smollm3, SILU),
 }
 """The families that can be exported, by `model_type`."""

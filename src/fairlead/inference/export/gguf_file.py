@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from fairlead.errors import ModelError
-from fairlead.inference.export.families import build_metadata, compute_rope_factors, get_family
+from fairlead.inference.export.families import build_metadata, compute_rope_factors, get_exported_config, get_family
+from fairlead.inference.export.sampling import list_sampling_settings
 from fairlead.inference.export.vocabulary import convert_tokenizer
-from fairlead.models.loading.load import load_tokenizer
-from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.saved_model import SavedModel
 from fairlead.models.merge.layout import build_meta_model
 from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.weights import StoredWeights
@@ -24,11 +24,11 @@ TYPES = {"f32": "ALL_F32", "f16": "MOSTLY_F16", "bf16": "MOSTLY_BF16", "q8_0": "
 """The types that the gguf package can write, and the GGUF file type of each."""
 
 
-def write_gguf(folder: Path, file: Path, kind: str, *, about: Mapping[str, str]) -> None:
-    """Write the weights, tokenizer, chat templates, end tokens and sampling defaults of ``folder`` to ``file``.
+def write_gguf(model: SavedModel, file: Path, kind: str, *, about: Mapping[str, str]) -> None:
+    """Write the weights, tokenizer, chat templates, end tokens and generation settings of a merged model.
 
     Args:
-        kind: f32, f16, bf16 or q8_0. Norms, biases and position embeddings stay in fp32.
+        kind: f32, f16, bf16 or q8_0. Norms, biases, convolutions and position embeddings stay in fp32.
         about: additional metadata, with the keys that GGUF defines under `general.`.
 
     Raises:
@@ -38,14 +38,15 @@ def write_gguf(folder: Path, file: Path, kind: str, *, about: Mapping[str, str])
     require_extra("gguf", "writing a GGUF file", "gguf")
     import gguf
 
-    config = read_config(str(folder))
+    folder = Path(model.origin)
+    config = get_exported_config(model.config)
     architecture = get_family(config).architecture
     settings = {f"{architecture}.{name}": value for name, value in build_metadata(config).items()}
-    sampling, ends = _read_generation_config(folder)
-    tokenizer = load_tokenizer(str(folder))
-    tokens = convert_tokenizer(tokenizer, config.vocab_size, ends or [tokenizer.eos_token_id])
+    tokenizer = model.tokenizer
+    tokens = convert_tokenizer(tokenizer, config.vocab_size, model.ends)
     settings |= {f"tokenizer.{name}": value for name, value in tokens.items()}
-    settings |= {f"general.{name}": value for name, value in (dict(about) | sampling).items()}
+    settings |= {f"general.{name}": value for name, value in about.items()}
+    settings |= {setting.gguf: setting.value for setting in list_sampling_settings(model)}
     settings["general.name"] = _choose_name(about.get("name", folder.name), tokenizer)
     writer: Any = gguf.GGUFWriter(str(file), architecture)
     writer.add_type("model")
@@ -80,11 +81,12 @@ def _list_tensors(folder: Path, config: Any, gguf: Any, architecture: str) -> It
     """Yield each tensor's name in llama.cpp, with its shape and a function that reads it."""
     model = build_meta_model(config, scores=False)
     stored = StoredWeights(Tensors(folder), model)
-    convert = get_family(config).change
+    family = get_family(config)
+    convert = family.change
     architecture_id = next(key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
     names = gguf.get_tensor_name_map(architecture_id, config.num_hidden_layers)
     for name, parameter in model.named_parameters():
-        gguf_name = names.get_name(name, try_suffixes=(".weight", ".bias"))
+        gguf_name = names.get_name(family.rename(name), try_suffixes=(".weight", ".bias"))
         if gguf_name is None:
             raise ModelError(f"llama.cpp has no equivalent of the tensor {name} in a {config.model_type} model")
         shape = convert(config, name, parameter).shape
@@ -102,25 +104,10 @@ def _list_tensors(folder: Path, config: Any, gguf: Any, architecture: str) -> It
 def _choose_tensor_type(name: str, shape: tuple[int, ...], gguf: Any, kind: str) -> Any:
     """Return the type of one tensor. It falls back to f16 if its rows do not divide into quantisation blocks."""
     types = gguf.GGMLQuantizationType
-    if len(shape) == 1 or name.endswith("_norm.weight") or name.startswith("position_embd"):
+    if len(shape) == 1 or name.endswith(("_norm.weight", "conv1d.weight")) or name.startswith("position_embd"):
         return types.F32
     requested = types[kind.upper()]
     return requested if shape[-1] % gguf.GGML_QUANT_SIZES[requested][0] == 0 else types.F16
-
-
-def _read_generation_config(folder: Path) -> tuple[dict[str, Any], list[int]]:
-    """Return the model's sampling defaults as GGUF metadata, and the tokens that end its responses."""
-    from transformers import GenerationConfig
-
-    if not (folder / "generation_config.json").is_file():
-        return {}, []
-    config = GenerationConfig.from_pretrained(folder)
-    ends = config.eos_token_id if isinstance(config.eos_token_id, list) else [config.eos_token_id]
-    names = {"temp": "temperature", "top_k": "top_k", "top_p": "top_p", "min_p": "min_p"}
-    sampling = {f"sampling.{key}": getattr(config, name, None) for key, name in names.items() if config.do_sample}
-    return {key: value for key, value in sampling.items() if value is not None}, [
-        end for end in ends if end is not None
-    ]
 
 
 def _add_metadata(writer: Any, name: str, value: Any) -> None:

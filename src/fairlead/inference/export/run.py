@@ -15,14 +15,14 @@ from typing import Any
 import yaml
 
 from fairlead.errors import ConfigError, ModelError, RunError
-from fairlead.inference.export.families import build_metadata
+from fairlead.inference.export.families import build_metadata, get_exported_config
 from fairlead.inference.export.gguf_file import TYPES, write_gguf
 from fairlead.inference.export.llama_cpp import is_installed
 from fairlead.inference.export.ollama import build_modelfile
 from fairlead.inference.export.verify import verify
+from fairlead.inference.export.vocabulary import ENDS
 from fairlead.models.architecture import is_multimodal
-from fairlead.models.loading.fingerprint import fingerprint_model
-from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.saved_model import SavedModel, open_saved_model
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.whole import find_policy, get_merged_folder
 from fairlead.models.saving.push import EXPORT as MANIFEST
@@ -68,20 +68,21 @@ def export(
     out = DEFAULT_DIRECTORY / name if out is None else Path(out)
     file = out / f"{name}-{kind.upper()}.gguf"
     manifest = _open_manifest(out, {"model": identify_model(run_folder), "weights_sha256": weights_sha256(folder)})
-    ollama_text = (
-        build_modelfile(folder, file.name) if to == "ollama" else None
-    )  # It can fail, so nothing is written yet.
-    fingerprint = fingerprint_model(folder)
+    merged = open_saved_model(folder)
+    modelfile = build_modelfile(merged, file.name) if to == "ollama" else None  # It can fail, so it comes first.
+    fingerprint = merged.fingerprint
     if not _is_up_to_date(file, manifest, fingerprint):
         with _use_partial_file(file) as temporary:
-            _write_weights(folder, temporary, kind, about={"name": name})
-            verification = verify(temporary, folder, kind) if is_installed() else None
+            _write_weights(merged, temporary, kind, about={"name": name})
+            verification = verify(temporary, merged, kind) if is_installed() else None
         entry = {"type": kind, "sha256": file_sha256(file), "fingerprint": fingerprint, "verification": verification}
         manifest["files"][file.name] = entry
 
+    changes = _list_changes(merged, manifest["files"][file.name]["verification"])
+    manifest["changes"] = [*changes, *(modelfile.changes if modelfile else ())]
     _write_text(out / MANIFEST, json.dumps(manifest, indent=2) + "\n")
-    if ollama_text is not None:
-        _write_text(out / "Modelfile", ollama_text)
+    if modelfile is not None:
+        _write_text(out / "Modelfile", modelfile.text)
     _write_text(out / "README.md", _build_card(folder, name, manifest, with_modelfile=(out / "Modelfile").is_file()))
     return manifest | {"folder": str(out), "file": str(file)}
 
@@ -95,6 +96,7 @@ def describe(result: Mapping[str, Any]) -> str:
             f"  compared in llama.cpp: {check['same_tokens']} of {check['tokens']} greedy tokens match the model's",
             f"  log-probabilities differ by {check['mean']:.2g} on average and {check['largest']:.2g} at most",
         ]
+    lines += [f"  {change}" for change in result["changes"]]
     if (Path(result["folder"]) / "Modelfile").is_file():
         tag = file.stem.rpartition("-")[0].lower()
         lines.append(f"  ollama create {tag} -f {Path(result['folder']) / 'Modelfile'}")
@@ -113,20 +115,37 @@ def _check_request(path: str, to: str, kind: str) -> None:
             hint=f"use one of {', '.join(TYPES)}, or install llama.cpp for q4_k_m and other types",
         )
     require_extra("gguf", "writing a GGUF file", "gguf")
-    config = read_config(str(find_policy(path).base))
+    config = get_exported_config(find_policy(path).model.config)
     if not is_multimodal(config):  # Merging may reduce a multimodal base to its text model.
         build_metadata(config)
     if not is_installed():
         messages.warn("warning: the file cannot be verified without llama.cpp: pip install 'fairlead-align[gguf]'")
 
 
-def _write_weights(folder: Path, file: Path, kind: str, *, about: Mapping[str, str]) -> None:
+def _list_changes(model: SavedModel, verification: Mapping[str, Any] | None) -> list[str]:
+    """Return a line for each way in which the GGUF file responds differently from the model."""
+    changes = list(filter(None, [model.compare_templates()]))
+    if is_multimodal(model.config):
+        changes.append("the file has only the text model, so it cannot read images")
+    if unsupported := model.generation.unsupported:
+        changes.append(f"llama.cpp and Ollama do not apply the model's {', '.join(unsupported)}")
+    if verification and verification.get("keeps_tools") is False:
+        changes.append("llama.cpp renders tools or their calls differently from the chat template")
+
+    # A GGUF file can name only three end tokens, and Fairlead never stops at ordinary text.
+    lost = [*model.ends[len(ENDS) :], *(end for end in model.configured_ends if end not in model.ends)]
+    if tokens := list(filter(None, model.tokenizer.convert_ids_to_tokens(lost))):
+        changes.append(f"llama.cpp may not stop at {', '.join(tokens)}; pass that as a stop string")
+    return changes
+
+
+def _write_weights(model: SavedModel, file: Path, kind: str, *, about: Mapping[str, str]) -> None:
     """Write the GGUF file directly, or in f16 and then through `llama-quantize`."""
     if kind in TYPES:
-        write_gguf(folder, file, kind, about=about)
+        write_gguf(model, file, kind, about=about)
         return
     with _use_partial_file(file.with_suffix(".f16"), keep=False) as unquantised:
-        write_gguf(folder, unquantised, "f16", about=about)
+        write_gguf(model, unquantised, "f16", about=about)
         process = subprocess.run(["llama-quantize", unquantised, file, kind.upper()], capture_output=True, text=True)
     if process.returncode:
         lines = [line for line in (process.stdout + process.stderr).splitlines() if line.strip()]

@@ -14,11 +14,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fairlead.data.rendering.chat_template import ChatTemplate
 from fairlead.errors import ModelError
 from fairlead.inference.export.llama_cpp import LlamaCpp, run_server
-from fairlead.models.loading.load import load_tokenizer
-from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.saved_model import SavedModel
 from fairlead.models.merge.verify import Bounds, load, read_test_texts
+from fairlead.types import Message
+from fairlead.utils.web import WebError
 
 PROMPT_LENGTH = 32
 RESPONSE_LENGTH = 16
@@ -27,6 +29,8 @@ EQUIVALENT_DTYPES = {"f32": torch.float16, "f16": torch.float16, "bf16": torch.b
 """For each file type, the dtype with a comparable rounding error. llama.cpp keeps its KV cache in fp16 whatever the
 weights are, and 8 bits with one scale per 32 weights are as precise as bfloat16.
 """
+GREEDY = {"temperature": 0, "repeat_penalty": 1, "cache_prompt": True}
+"""These options replace the generation settings of the file."""
 CONVERSATIONS: tuple[list[dict[str, str]], ...] = (
     [{"role": "user", "content": "Name a colour."}],
     [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Name a colour."}],
@@ -36,6 +40,14 @@ CONVERSATIONS: tuple[list[dict[str, str]], ...] = (
         {"role": "user", "content": "And a fruit?"},
     ],
 )
+_PARAMETERS = {"type": "object", "properties": {"port": {"type": "string"}}, "required": ["port"]}
+TOOL = {"type": "function", "function": {"name": "tide", "description": "The tide.", "parameters": _PARAMETERS}}
+CALL = {"id": "call00000", "type": "function", "function": {"name": "tide", "arguments": {"port": "Leith"}}}
+TOOL_CONVERSATION: list[Message] = [
+    {"role": "user", "content": "Can we sail?"},
+    {"role": "assistant", "content": "", "tool_calls": [CALL]},
+    {"role": "tool", "content": "High.", "name": "tide", "tool_call_id": "call00000"},
+]
 EDGE_CASE_TEXT = "Straße 1234, naïve café, 3.5 %\n\n\tfor i in range(10):  # 你好 🙂 don't"
 
 
@@ -48,30 +60,32 @@ class Continuation:
     logprobs: list[float]
 
 
-def verify(file: Path, folder: Path, kind: str) -> dict[str, Any]:
-    """Compare ``file`` with the model in ``folder``, which runs in fp32, and return the counts and differences.
+def verify(file: Path, model: SavedModel, kind: str) -> dict[str, Any]:
+    """Compare ``file`` with the merged ``model``, which runs in fp32, and return the counts and differences.
 
     A greedy token is accepted if both sides choose it, or if the model gives it the same probability as its own
     choice up to rounding. File types that are not in `EQUIVALENT_DTYPES` have fewer bits, so their
     differences are measured but
     not bounded. Raises ModelError if a check fails.
     """
-    tokenizer = load_tokenizer(str(folder))
-    config = read_config(str(folder))
+    tokenizer = model.tokenizer
+    config = model.config.get_text_config()
     length = min(PROMPT_LENGTH + RESPONSE_LENGTH, config.max_position_embeddings)
     with run_server(file, context=max(512, length)) as server:
         _compare_tokens(server, tokenizer)
         num_decoded = _compare_decoding(server, tokenizer, config.vocab_size)
         conversations = _compare_prompts(server, tokenizer)
+        keeps_tools = _compare_tools(server, tokenizer)
         prompts = [
             tokenizer(text, add_special_tokens=False)["input_ids"][: length - RESPONSE_LENGTH]
             for text in read_test_texts()[::2]
         ]
         responses = [response for ids in prompts if (response := _generate(server, ids)).tokens]
-    differences, regrets = _measure(load(folder, scores=False, device="cpu"), responses)
+    differences, regrets = _measure(load(Path(model.origin), scores=False, device="cpu"), responses)
     result: dict[str, Any] = {
         "decoded_texts": num_decoded,
         "conversations": conversations,
+        "keeps_tools": keeps_tools,
         "answers": len(responses),
         "tokens": regrets.numel(),
         "same_tokens": int((regrets == 0).sum()),
@@ -162,15 +176,27 @@ def _compare_prompts(server: LlamaCpp, tokenizer: Any) -> int:
     return count
 
 
+def _compare_tools(server: LlamaCpp, tokenizer: Any) -> bool | None:
+    """Return whether llama.cpp renders tools, a call and its result as the chat template does, if that has tools."""
+    template = ChatTemplate(tokenizer, {}) if tokenizer.chat_template else None
+    expected = template.try_render(TOOL_CONVERSATION, (TOOL,), opens=True) if template else ""
+    if "tide" not in expected:
+        return None
+    try:
+        actual = server.post("/apply-template", messages=TOOL_CONVERSATION, tools=[TOOL])["prompt"]
+    except WebError:
+        return False
+    bos = tokenizer.bos_token or ""
+    return actual.removeprefix(bos) == expected.removeprefix(bos)
+
+
 def _generate(server: LlamaCpp, prompt: Sequence[int]) -> Continuation:
     """Decode greedily, one token per request. In a longer reply, the server omits the probabilities of tokens that end
     inside a UTF-8 character."""
     response = Continuation(list(prompt), [], [])
     while len(response.tokens) < RESPONSE_LENGTH:
         ids = response.prompt + response.tokens
-        reply = server.post(
-            "/completion", prompt=ids, temperature=0, n_predict=1, n_probs=1, return_tokens=True, cache_prompt=True
-        )
+        reply = server.post("/completion", prompt=ids, n_predict=1, n_probs=1, return_tokens=True, **GREEDY)
         if not reply["tokens"]:  # The model has ended its response.
             break
         probabilities = reply.get("completion_probabilities") or [{"logprob": math.nan}]

@@ -72,6 +72,7 @@ def convert_tokenizer(tokenizer: Any, rows: int, ends: Sequence[int]) -> dict[st
     special_ids = {"bos": tokenizer.bos_token_id, "unknown": tokenizer.unk_token_id, "padding": tokenizer.pad_token_id}
     special_ids |= dict(zip(ENDS, ends, strict=False))
     settings |= {f"ggml.{name}_token_id": token_id for name, token_id in special_ids.items() if token_id is not None}
+    settings |= {"ggml.eos_token_ids": list(ends)} if len(ends) > 1 else {}  # Ollama's own engine reads this list.
     return settings | dict(_list_templates(tokenizer.chat_template))
 
 

@@ -17,17 +17,18 @@ import torch
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.templates import is_prefilled
 from fairlead.errors import ConfigError, FairleadError
-from fairlead.evaluation.opening import load_policy, open_model
 from fairlead.images import codec
 from fairlead.images.markers import list_digests
 from fairlead.images.processor import choose_image_size, open_processor
 from fairlead.images.store import HeldImage, hold_image
 from fairlead.inference.serving.scheduler import Job, Scheduler
 from fairlead.models.architecture import get_max_positions, is_multimodal
+from fairlead.models.loading.generation import GenerationSettings
+from fairlead.models.loading.saved_model import NO_LIMIT
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.episodes.turn_format import TurnFormat
-from fairlead.rollout.policy import NO_LIMIT, choose_sampling
+from fairlead.rollout.policy import load_policy
 from fairlead.rollout.protocol.fields import RequestError
 from fairlead.rollout.protocol.replies import (
     Choice,
@@ -43,12 +44,12 @@ from fairlead.rollout.protocol.structure import build_grammar
 from fairlead.rollout.sampling.controls import Controls
 from fairlead.rollout.sampling.draws import round_to_power
 from fairlead.rollout.sampling.requests import Draws, Request
-from fairlead.rollout.sampling.responses import SampledTokens, add_model_end_tokens, build_rollout
+from fairlead.rollout.sampling.responses import SampledTokens, build_rollout
 from fairlead.run.loading.compilation import compile_for_sampling
 
 DEFAULT_NEW_TOKENS = 4096
 """The length limit of a request that sets none, unless the model's generation config has a higher one."""
-PENALTIES = ("frequency_penalty", "presence_penalty", "repetition_penalty", "min_p")
+PENALTIES = ("frequency_penalty", "presence_penalty")
 RANDOM_ITEMS = 2**48
 
 
@@ -72,10 +73,10 @@ class _Prepared:
 class ServedModel:
     """Answers requests with a loaded policy, while another thread runs its `scheduler`."""
 
-    def __init__(self, models: Models, renderer: Renderer) -> None:
+    def __init__(self, models: Models, renderer: Renderer, generation: GenerationSettings) -> None:
         self._models = models
-        self._renderer = add_model_end_tokens(models, renderer)
-        self._renderer.truncates_prompts = False
+        self._renderer = renderer
+        self._generation = generation
         self._context_length = get_max_positions(models.causal.config) or NO_LIMIT
         self._vocab_size = min(len(renderer.tokenizer), models.causal.config.get_text_config().vocab_size)
         self._plain_format = TurnFormat(self._renderer, ())
@@ -86,10 +87,9 @@ class ServedModel:
     @classmethod
     def load(cls, path: str, device: torch.device) -> Self:
         """Load a policy as `fairlead generate` and `fairlead evaluate` do."""
-        run = open_model(path)
-        models = load_policy(run, device)
-        compile_for_sampling(models, "auto", num_steps=math.inf)
-        return cls(models, run.renderer())
+        policy = load_policy(path, device=device)
+        compile_for_sampling(policy.models, "auto", num_steps=math.inf)
+        return cls(policy.models, policy.renderer, policy.saved.generation)
 
     async def generate(self, request: ChatRequest) -> Updates:
         loop = asyncio.get_running_loop()
@@ -139,11 +139,12 @@ class ServedModel:
             problem = f"the prompt has {len(ids)} tokens, but the model's context length is {self._context_length}"
             raise RequestError(problem, "context_length_exceeded")
 
-        configured = getattr(getattr(self._models.causal, "generation_config", None), "max_new_tokens", None)
-        limit = min(request.max_tokens or max(configured or 0, DEFAULT_NEW_TOKENS), self._context_length - len(ids))
+        settings = self._generation.override(request.options)
+        default_limit = max(settings.max_new_tokens or 0, DEFAULT_NEW_TOKENS)
+        limit = min(request.max_tokens or default_limit, self._context_length - len(ids))
         # Requests with equal settings are sampled in one operation, so similar limits get the same settings.
-        sampling = choose_sampling(self._models, request.options, round_to_power(max(limit, DEFAULT_NEW_TOKENS)))
-        controls = self._read_controls(request.options)
+        sampling = settings.as_sampling(round_to_power(max(limit, DEFAULT_NEW_TOKENS)))
+        controls = self._read_controls(request.options, settings)
         if request.structure is not None:
             controls = replace(controls, grammar=build_grammar(request.structure, format, text))
 
@@ -197,12 +198,14 @@ class ServedModel:
         except FairleadError as error:
             raise RequestError(error.message) from error
 
-    def _read_controls(self, options: Mapping[str, Any]) -> Controls:
+    def _read_controls(self, options: Mapping[str, Any], settings: GenerationSettings) -> Controls:
         bias = {token: value for token, value in options.get("logit_bias", {}).items() if value}
         if not all(token.isdecimal() and len(token) < 10 and int(token) < self._vocab_size for token in bias):
             raise RequestError(f"the keys of logit_bias must be token IDs below {self._vocab_size}")
         return Controls(
             logit_bias={int(token): float(value) for token, value in bias.items()},
+            repetition_penalty=settings.repetition_penalty,
+            min_p=settings.min_p,
             num_alternatives=options.get("top_logprobs", 0) if options.get("logprobs") else None,
             **{name: options[name] for name in PENALTIES if name in options},
         )

@@ -61,14 +61,19 @@ def find_base_origin(path: str) -> str:
     return find_base(folder) if (folder / "adapter_config.json").is_file() else str(folder)
 
 
+def require_base_name(folder: Path) -> str:
+    """Return the path or Hub ID by which an adapter refers to its base model. Raises ModelError if it has none."""
+    if name := locate_base(folder):
+        return name
+    raise ModelError(
+        f"the adapter {folder} does not name its base model",
+        hint="set base_model_name_or_path in its adapter_config.json",
+    )
+
+
 def find_base(folder: Path) -> str:
     """Return the folder or Hub ID of an adapter's base model. Raises ModelError if it is unnamed or has changed."""
-    name = locate_base(folder)
-    if name is None:
-        raise ModelError(
-            f"the adapter {folder} does not name its base model",
-            hint="set base_model_name_or_path in its adapter_config.json",
-        )
+    name = require_base_name(folder)
     base_folder = resolve_folder(name)
     origin = name if base_folder is None else str(base_folder)
     recorded = read_meta(folder).get("base", {}).get("sha256")
@@ -89,12 +94,16 @@ def list_chain(path: str) -> list[str]:
     chain = [str(resolve_folder(path) or path)]
     while is_adapter(chain[-1]):
         if (base := find_base(Path(chain[-1]))) in chain:
-            raise ModelError(
-                f"the adapter {base} refers to itself as its base model",
-                hint="correct base_model_name_or_path in its adapter_config.json",
-            )
+            raise make_cycle_error(base)
         chain.append(base)
     return chain
+
+
+def make_cycle_error(adapter: str | Path) -> ModelError:
+    return ModelError(
+        f"the adapter {adapter} refers to itself as its base model",
+        hint="correct base_model_name_or_path in its adapter_config.json",
+    )
 
 
 def read_base_config(path: str) -> Any:

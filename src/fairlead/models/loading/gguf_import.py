@@ -16,6 +16,7 @@ import torch
 from filelock import FileLock
 
 from fairlead.errors import ModelError
+from fairlead.models.loading.generation import GGUF_KEYS
 from fairlead.utils import messages
 from fairlead.utils.extras import require_extra
 from fairlead.utils.files import get_cache_folder, hash_once, move
@@ -90,6 +91,7 @@ def _convert(file: Path, reader: Any, folder: Path) -> None:
         bos_token_id=tokenizer.bos_token_id,
         eos_token_id=ends[0] if len(ends) == 1 else ends or None,
         pad_token_id=tokenizer.pad_token_id,
+        **_read_generation_settings(reader),
     )
     try:
         model.save_pretrained(folder)
@@ -99,6 +101,15 @@ def _convert(file: Path, reader: Any, folder: Path) -> None:
         tokenizer.init_kwargs.pop(key, None)
     tokenizer.save_pretrained(folder)
     _drop_added_tokens(folder / "tokenizer.json", len(_get_field(reader, "tokenizer.ggml.tokens")))
+
+
+def _read_generation_settings(reader: Any) -> dict[str, Any]:
+    """Return the file's sampling defaults as the settings of a generation config."""
+    values = {name: _get_field(reader, key) for name, key in GGUF_KEYS.items()}
+    settings = {name: round(value, 6) for name, value in values.items() if value is not None}  # They are float32.
+    if settings.get("temperature", 0) > 0:
+        return settings | {"do_sample": True}
+    return {name: value for name, value in settings.items() if name == "repetition_penalty"}
 
 
 def _drop_added_tokens(file: Path, vocab_size: int) -> None:

@@ -19,17 +19,13 @@ from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.heads import RewardHeads
 from fairlead.models.loading import fp8, quantize
-from fairlead.models.loading.folders import (
-    find_base,
-    is_adapter,
-    list_chain,
-    resolve_folder,
-)
+from fairlead.models.loading.folders import find_base, is_adapter, resolve_folder
 from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.mapped import read_mapped
-from fairlead.models.loading.pretrained import make_load_error, read_config, read_model
+from fairlead.models.loading.pretrained import make_load_error, read_model
 from fairlead.models.loading.quantize import is_quantised, prepare_quantised
 from fairlead.models.loading.reward_start import describe_head, limit_encoder_length, load_encoder, read_score
+from fairlead.models.loading.saved_model import SavedModel, open_saved_model
 from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.models.loading.shared_weights import share_weights
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
@@ -73,12 +69,13 @@ class Base:
 
 
 def load_recipe_tokenizer(
-    section: ModelSection, texts: Iterable[str], role: str = "reward"
+    section: ModelSection, texts: Iterable[str], role: str = "reward", saved: SavedModel | None = None
 ) -> tuple[PreTrainedTokenizerBase, str | None]:
     """Return the recipe's tokenizer and, if known, the template that its model was trained with.
 
     This reads no weights, but raises ModelError if the path is not a supported model. For a model from scratch, the
-    tokenizer is trained on ``texts``. Encoders are accepted only if ``role`` is "reward".
+    tokenizer is trained on ``texts``. Encoders are accepted only if ``role`` is "reward". ``saved`` is the
+    section's model, if the caller has opened it.
     """
     scratch = section.scratch
     template = None
@@ -87,14 +84,14 @@ def load_recipe_tokenizer(
     elif scratch is not None:
         tokenizer = load_tokenizer(section.tokenizer or "")
     else:
-        origin, folder = _resolve_origin(section)
+        saved = saved or _open_start(section)
         # The base of our own adapters was checked when they were trained, and need not be present to render data.
-        config = None if is_adapter(origin) and read_meta(folder) else read_config(list_chain(origin)[-1])
+        config = None if is_adapter(saved.origin) and saved.meta else saved.config
         if config is not None:
-            require_supported(config, origin, role)
-            quantize.require_known_format(origin, quantize.get_stored_quantisation(config))
-        tokenizer = load_tokenizer(section.tokenizer or origin)
-        template = read_meta(folder).get("template")
+            require_supported(config, saved.origin, role)
+            quantize.require_known_format(saved.origin, quantize.get_stored_quantisation(config))
+        tokenizer = load_tokenizer(section.tokenizer) if section.tokenizer else saved.tokenizer
+        template = saved.template
         if config is not None and is_encoder(config):
             template = PAIR_TEMPLATE
             limit_encoder_length(tokenizer, config)
@@ -138,16 +135,16 @@ def load_base(
     if section.scratch is not None:
         return prepare_model(build(section.scratch, tokenizer, seed, dtype), tokenizer, None, device)
     warn_if_unusable(section.path or "")
-    chain = list_chain(_resolve_origin(section)[0])
-    if len(chain) > 1:
-        warn_if_untrained(Path(chain[0]))
+    saved = _open_start(section)
+    if is_adapter(saved.origin):
+        warn_if_untrained(Path(saved.origin))
     start = find_start_adapter(section)
-    origin = chain[0 if start is None else 1]
-    config = read_config(chain[-1])
-    require_supported(config, chain[0], role)
+    origin = saved.origin if start is None else saved.chain[1]
+    config = saved.config
+    require_supported(config, saved.origin, role)
     if is_encoder(config) and section.quantize is not None:
         raise ConfigError(f"{origin} is an encoder, which Fairlead does not quantise", hint="remove model.quantize")
-    text_only = text_only or (len(chain) > 1 and is_for_text_model(Path(chain[0]), config))
+    text_only = text_only or (is_adapter(saved.origin) and is_for_text_model(Path(saved.origin), config))
     needs_head = role != "reward"
 
     def read(dtype: torch.dtype) -> Any:
@@ -170,14 +167,16 @@ def load_base(
             del model
             release_memory()
             model = read(dtype := torch.float32)
+    if is_adapter(saved.origin) and role == "policy":  # transformers has read only the settings of the adapter's base.
+        model.generation_config = model.generation_config.from_dict(dict(saved.generation_config))
     place = ShardTarget(device, dtype) if in_shards else None
     base = prepare_model(model, tokenizer, template, device, added=section.add_tokens, seed=seed, place=place)
     if quantize.is_mxfp4(config) or fp8.is_fp8(quantize.get_stored_quantisation(config)):
         kind = "MXFP4" if quantize.is_mxfp4(config) else "FP8"
         base = replace(base, notes=(*base.notes, f"the {kind} weights were dequantised to {str(dtype)[6:]}"))
     if role == "reward":
-        is_kept, notes = describe_head(chain[0], reward_heads)
-        score = read_score(chain[0]) if is_kept and not is_encoder(config) else None
+        is_kept, notes = describe_head(saved.origin, reward_heads)
+        score = read_score(saved.origin) if is_kept and not is_encoder(config) else None
         base = replace(base, score=score, notes=(*base.notes, *notes))
     stored = QuantizeSection.from_checkpoint(quantize.get_stored_quantisation(config))
     return replace(base, start=start, origin=origin, quantize=section.quantize or stored)
@@ -205,14 +204,12 @@ def find_start_adapter(section: ModelSection) -> StartAdapter | None:
     return StartAdapter.read(folder) if folder and (folder / "adapter_config.json").is_file() else None
 
 
-def _resolve_origin(section: ModelSection) -> tuple[str, Path | None]:
-    """Return the name to pass to transformers, and the model's folder if it is local."""
+def _open_start(section: ModelSection) -> SavedModel:
     if section.path is None:
         raise ConfigError(
             "no model is specified: set model.path or model.scratch", hint="for example, model.path=runs/sft"
         )
-    folder = resolve_folder(section.path)
-    return section.path if folder is None else str(folder), folder
+    return open_saved_model(section.path)
 
 
 def prepare(

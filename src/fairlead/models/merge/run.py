@@ -22,8 +22,8 @@ from fairlead import __version__
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
 from fairlead.models.architecture import is_multimodal
 from fairlead.models.fast.fast_paths import FastPaths
-from fairlead.models.loading.fingerprint import fingerprint_model
-from fairlead.models.loading.location import META, read_meta
+from fairlead.models.loading.location import META
+from fairlead.models.loading.saved_model import GENERATION_CONFIG, SavedModel
 from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.layout import Layout
@@ -110,12 +110,13 @@ def merge(
             **request,
             "device": device_name,
             "verification": verification,
+            "changes": [] if source.scores else _list_changes(source.model),
             "fast_paths": paths.as_dict(),
             "versions": _list_versions(),
             "files": {path.name: file_sha256(path) for path in sorted(folder.iterdir())},
         }
         (folder / MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n", "utf-8")
-        write_card(folder, source.run, merged=manifest)
+        write_card(folder, source.model.run, merged=manifest)
     return manifest
 
 
@@ -136,7 +137,15 @@ def describe(manifest: Mapping[str, Any]) -> str:
                 f"compared with the adapters on the {other} base, they differ by at most {gap['largest']:.2g} and by "
                 f"{gap['mean']:.2g} on average"
             )
-    return "\n  ".join(lines)
+    return "\n  ".join([*lines, *manifest.get("changes", ())])
+
+
+def _list_changes(model: SavedModel) -> list[str]:
+    """Return a line for each way in which transformers will prompt or stop the merged model differently."""
+    changes = list(filter(None, [model.compare_templates()]))
+    if ends := model.unconfigured_ends:
+        changes.append(f"{GENERATION_CONFIG} also stops at {', '.join(ends)}, as the tokenizer and its template do")
+    return changes
 
 
 # --- writing ---
@@ -211,8 +220,8 @@ def write_model(
 
 
 def _write_other_files(source: MergeSource, config: Any, folder: Path, dtype: torch.dtype) -> None:
-    has_tokenizer = (source.folder / "tokenizer_config.json").is_file()
-    tokenizer = load_tokenizer(str(source.folder if has_tokenizer else source.base))
+    model = source.model
+    tokenizer = model.tokenizer
     config.dtype = dtype
     config.use_cache = True
     if source.scores:
@@ -225,14 +234,16 @@ def _write_other_files(source: MergeSource, config: Any, folder: Path, dtype: to
             copy_processor_files(str(origin), folder)
     config.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
-    for name in () if source.scores else ("generation_config.json", "value_head.safetensors"):
-        path = next(
-            (directory / name for directory in (source.folder, source.base) if (directory / name).is_file()), None
+    if not source.scores:
+        (folder / GENERATION_CONFIG).write_text(
+            json.dumps(model.complete_generation_config(), indent=2) + "\n", "utf-8"
         )
-        if path is not None:
-            shutil.copy(path, folder / name)
-    if meta := read_meta(source.folder):
-        meta.pop("base", None)
+        heads = [directory / "value_head.safetensors" for directory in (source.folder, source.base)]
+        if head := next(filter(Path.is_file, heads), None):
+            shutil.copy(head, folder)
+    if model.meta:
+        meta = {name: value for name, value in model.meta.items() if name != "base"}
+        meta |= {"tools": model.tools} if model.tools else {}  # The merged model has no recipe.
         (folder / META).write_text(json.dumps(meta, indent=1) + "\n", "utf-8")
     finish_files(folder)
 
@@ -315,7 +326,7 @@ def _describe_request(source: MergeSource, dtype: torch.dtype, into: Into) -> di
         "format_version": FORMAT_VERSION,
         "adapters": [{"path": str(d.folder), "sha256": weights_sha256(d.folder)} for d in source.deltas],
         "base": {"path": source.base_name, "sha256": weights_sha256(source.base)},
-        "fingerprint": fingerprint_model(source.folder),
+        "fingerprint": source.model.fingerprint,
         "quantised": None if quantised is None else dict(quantised.settings),
         "into": None if quantised is None else into,
         "dtype": str(dtype).removeprefix("torch."),

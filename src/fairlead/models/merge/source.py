@@ -13,9 +13,10 @@ import yaml
 
 from fairlead.config import QuantizeSection
 from fairlead.errors import ModelError
-from fairlead.models.loading.folders import resolve_folder
-from fairlead.models.loading.location import locate_base, read_meta
+from fairlead.models.loading.folders import is_adapter, list_chain, make_cycle_error, require_base_name, resolve_folder
+from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.quantize import require_known_format
+from fairlead.models.loading.saved_model import SavedModel, open_saved_model
 from fairlead.models.loading.weights_hash import find_weights_folder, weights_sha256
 from fairlead.models.lora.saved import warn_if_untrained
 from fairlead.models.merge.deltas import Delta
@@ -30,14 +31,13 @@ FILES = ["*.json", "*.safetensors", "*.txt", "*.model", "*.jinja"]
 class MergeSource:
     """A base model and its adapters, in the order in which they apply. A model with full weights has no adapters."""
 
+    model: SavedModel
     folder: Path
     """The folder of the last adapter, or of the model if it has no adapters."""
     base: Path
     base_name: str
     """The path or Hub ID by which the adapters refer to the base model."""
     deltas: tuple[Delta, ...]
-    run: Path | None
-    """The run directory that contains ``folder``, if there is one."""
     quantised: Quantisation | None
     """Set if the adapters were trained on a quantised base, or if the base is stored quantised."""
     scores: bool
@@ -49,37 +49,24 @@ class MergeSource:
         folder = current = _locate(run, None)
         name = run
         chain = list[Delta]()
-        while (current / "adapter_config.json").is_file():
-            delta = Delta.read(current)
+        while is_adapter(current):
+            chain.insert(0, Delta.read(current))
             warn_if_untrained(current)
-            chain.insert(0, delta)
-            name = locate_base(current)
-            if not name:
-                raise ModelError(
-                    f"the adapter {current} does not name its base model",
-                    hint="set base_model_name_or_path in its adapter_config.json",
-                )
-            parent = _locate(name, current)
-            recorded = (read_meta(current).get("base") or {}).get("sha256")
-            if recorded is not None and recorded != weights_sha256(parent):
-                raise ModelError(
-                    f"the weights of {name} have changed since the adapter {current} was trained",
-                    hint="restore the base model it was trained on",
-                )
-            if parent in [delta.folder for delta in chain]:
-                raise ModelError(
-                    f"the adapter {parent} refers to itself as its base model",
-                    hint="correct base_model_name_or_path in its adapter_config.json",
-                )
-            current = parent
+            name = require_base_name(current)
+            base = _locate(name, current)
+            list_chain(str(current))  # This checks the base, which a Hub ID allows only after the download.
+            if base in [delta.folder for delta in chain]:
+                raise make_cycle_error(base)
+            current = base
+
+        model = open_saved_model(folder)
         config = json.loads((current / "config.json").read_text("utf-8"))
         architecture = (config.get("architectures") or [""])[0]
         scores = chain[-1].scores if chain else architecture.endswith("ForSequenceClassification")
-        run_folder = folder.parent if folder.name == "model" and (folder.parent / "recipe.yaml").is_file() else None
         quantised = _read_stored_quantisation(name, config) or (
-            _read_training_quantisation(folder, run_folder) if chain else None
+            _read_training_quantisation(folder, model.run) if chain else None
         )
-        return cls(folder, current, name, tuple(chain), run_folder, quantised, scores)
+        return cls(model, folder, current, name, tuple(chain), quantised, scores)
 
 
 def _locate(name: str, adapter: Path | None) -> Path:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 from fairlead.errors import ModelError, RunError
-from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.models.merge.run import merge
 from fairlead.models.merge.source import MergeSource
 from fairlead.results.diagnostics.outcome import warn_if_unusable
@@ -22,7 +21,7 @@ def find_policy(run: str) -> MergeSource:
 
 
 def get_cached_location(source: MergeSource) -> Path:
-    return get_cache_folder("merged") / fingerprint_model(source.folder)[:16]
+    return get_cache_folder("merged") / source.model.fingerprint[:16]
 
 
 def get_merged_folder(run: str) -> Path:

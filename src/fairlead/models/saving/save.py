@@ -33,9 +33,6 @@ from fairlead.models.saving.files import copy_processor_files, finish_files, wit
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-SAMPLING = {"temperature": 0.7, "top_p": 0.9}
-"""The sampling defaults for a model whose generation config specifies none."""
-
 
 def save_model(
     models: Models,
@@ -149,15 +146,13 @@ def list_end_tokens(models: Models, ends: Sequence[int]) -> int | list[int]:
 
 
 def _save_generation(models: Models, folder: Path, ends: Sequence[int]) -> None:
-    """Write generation_config.json with all end tokens and the sampling defaults.
+    """Write generation_config.json with all end tokens, and otherwise with the starting model's settings.
 
     Validation is skipped, because transformers rejects some published configs, such as a temperature without
     sampling.
     """
     config = copy.deepcopy(models.causal.generation_config)
     config.eos_token_id = list_end_tokens(models, ends)
-    if all(getattr(config, name, None) is None for name in ("temperature", "top_p", "top_k")):
-        config.update(**dict[str, Any](SAMPLING, do_sample=True))
     config.to_json_file(folder / "generation_config.json", use_diff=True)
 
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.roles import Models
 from fairlead.ops.sampling import stream_key
+from fairlead.rollout.sampling.controls import Controls
 from fairlead.rollout.sampling.decoding import Decoding, decoding
 from fairlead.rollout.sampling.loop import ContinuousBatch, Turns
 from fairlead.rollout.sampling.requests import Draws, Job, Request
@@ -169,10 +170,17 @@ class NativeSampler:
 
     @torch.no_grad()
     def stream(
-        self, prepared: Decoding, prompt: Prompt, *, sampling: Sampling, key: tuple[int | str, ...]
+        self,
+        prepared: Decoding,
+        prompt: Prompt,
+        *,
+        sampling: Sampling,
+        key: tuple[int | str, ...],
+        controls: Controls | None = None,
     ) -> Generator[int]:
         """Yield the tokens of one response as they are sampled."""
         (ids,) = self.renderer.prompt_ids([prompt])
         # Several streams may be open at once, so each has its own cache.
         decoder = prepared.open_decoder(1, len(ids) + sampling.max_new_tokens, has_own_cache=True)
-        yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(Request(0, ids))
+        request = Request(0, ids, controls=controls)
+        yield from ContinuousBatch(decoder, self.renderer, sampling, stream_key(*key)).stream(request)
