@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 import typer
 from tests.apps.align.files import COLD, KIND, LEARNS, prefer_kind, save_model, write_rows
-from tests.apps.align.test_repair import MORE, SCRIPT
-from tests.scripted import save_scripted_model
+from tests.scripted import END, START, save_scripted_model
 from typer.testing import CliRunner
 
 import fairlead
@@ -85,8 +84,11 @@ def test_a_pipeline_gets_the_setting_of_its_stage():
 @pytest.mark.slow
 @pytest.mark.parametrize("is_align", [True, False], ids=["align", "pipeline"])
 def test_the_suggested_run_after_a_damaged_first_stage_is_compared_with_the_users_model(is_align):
-    save_scripted_model(Path("loop"), SCRIPT)
-    write_rows(Path("rows.jsonl"), lambda _: {"chosen": KIND + MORE, "rejected": COLD})
+    # A little SFT makes the kind opening the greedy one, which leads into a loop.
+    more = " Ask me for more of it."
+    script = {START: {COLD: 0.51, KIND: 0.49}, KIND: {more: 1.0}, more: {more: 0.65, END: 0.35}}
+    save_scripted_model(Path("loop"), script)
+    write_rows(Path("rows.jsonl"), lambda _: {"chosen": KIND + more, "rejected": COLD})
     settings = LEARNS | {"model.path": "loop", "data.path": "rows.jsonl", "optim.learning_rate": 0.005}
     plan = fairlead.align(settings | {"method": "dpo", "sft": True}, dry_run=not is_align).plan
     if not is_align:
