@@ -14,8 +14,10 @@ from typing import Any
 
 from fairlead.config.files import suggest
 from fairlead.errors import ConfigError, FairleadError, ModelError
+from fairlead.evaluation.alike import apply_settings, ask_like, choose_prompting, describe_instructions
 from fairlead.evaluation.data import Data, DataSources, read_agent_rows
 from fairlead.evaluation.judged import measure_judge_accuracy
+from fairlead.evaluation.metric import add_metric, keep_applicable
 from fairlead.evaluation.opening import (
     find_common_starting_model,
     list_paths,
@@ -24,8 +26,8 @@ from fairlead.evaluation.opening import (
     write_origin,
 )
 from fairlead.evaluation.policies import evaluate_best_of, evaluate_policy, evaluate_reference, serialize_estimates
+from fairlead.evaluation.prompting import METRIC
 from fairlead.evaluation.responses import (
-    MAX_NEW_TOKENS,
     NUM_PROMPTS,
     TEMPERATURE,
     TOP_P,
@@ -36,14 +38,12 @@ from fairlead.evaluation.responses import (
 from fairlead.evaluation.reward_models import evaluate_reward_model, select_label
 from fairlead.evaluation.tasks import find_harness
 from fairlead.results.tracking import ProgressLines
-from fairlead.rollout.agents.agent import Agent
 from fairlead.rollout.engines import Engine, require_engine
-from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.pairwise_judge import Judge, create_judge
+from fairlead.rollout.reply_cache import keep_replies_until_done
 from fairlead.rollout.rewards.environment import list_own_rewards
 from fairlead.rollout.settings import TOOL_TIMEOUT
-from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location
-from fairlead.types import Sampling
+from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location, read_settings
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device
 
@@ -71,6 +71,7 @@ PAIRS_UNUSED = messages.WarningText(
 
 def evaluate(
     runs: Location | Sequence[Location],
+    settings: Mapping[str, Any] | Sequence[str] = (),
     *,
     prompts: Data | None = None,
     pairs: Data | None = None,
@@ -80,8 +81,8 @@ def evaluate(
     reference: Location | None = None,
     num_samples: int = 1,
     num_prompts: int = NUM_PROMPTS,
-    max_new_tokens: int = MAX_NEW_TOKENS,
-    temperature: float = TEMPERATURE,
+    max_new_tokens: int | None = None,
+    temperature: float | None = None,
     top_k: int = 0,
     top_p: float = TOP_P,
     seed: int = 0,
@@ -114,10 +115,14 @@ def evaluate(
     Without any data, a run's own held-out records are used. A reward model is also probed for weaknesses on
     ``num_prompts`` responses, and each ``reward/probe/NAME`` has an ``outcome``, a ``finding`` and ``advice`` as well.
 
+    Rows are read and models are asked as in the run: with its columns, system prompt, template, tools and length limit.
+    Without a reward, the run's `train.metric` scores the responses.
+
     Args:
         runs: one or more runs, `RunResult` objects, model folders, files or Hub IDs.
-        prompts: each policy responds ``num_samples`` times, in its own template, to the first ``num_prompts`` prompts
-            that fit every policy.
+        settings: overrides those of the run, such as `data.columns`, `data.system_prompt` and `train.metric`.
+        prompts: a file, a Hub ID or rows, such as a DataFrame. Each policy responds ``num_samples`` times to the first
+            ``num_prompts`` prompts that fit every policy.
         pairs: preference pairs. They measure reward models, the judge, and policies against the reference.
         demonstrations: the data for perplexity. The default is the responses in ``prompts``. Without ``pairs``, a
             reward model is probed on them.
@@ -132,8 +137,10 @@ def evaluate(
         tasks: the tasks of lm-evaluation-harness, with at most ``task_limit`` examples each.
         label: the label or attribute to use of each reward and evaluated reward model that has several.
         tools, environment_factory, agent, max_turns, tool_timeout: let the policies play episodes, as in training. The
-            environment's or the agent's own score is measured too. Those of a run are used only if they are passed.
-        max_new_tokens, temperature, top_k, top_p, seed: how every model samples its responses.
+            environment's or the agent's own score is measured too. The default is those of the run.
+        max_new_tokens: the length limit of a response. The default is the run's, or else 64.
+        temperature, top_k, top_p, seed: how every model samples. The default temperature is 1, or 0 for a single
+            response that `train.metric` scores.
         generation_batch_size: the number of responses that are sampled at once.
         engine: what samples the responses: "native", "vllm" or transformers' "generate".
         device: where the models run, such as "cpu" or "cuda". "auto" uses a GPU if there is one.
@@ -145,58 +152,99 @@ def evaluate(
         ModelError: if a path is not a model.
         ConfigError: if there is no data to evaluate on.
     """
-    scores = ({} if reward is None else {"score": reward}) | dict(scores)
-    toolbox = _create_toolbox(tools, environment_factory, tool_timeout, agent)
-    scores |= {each.name: each for each in list_own_rewards(toolbox, has_others=bool(scores))}
-    _check_reward_names(scores, win_score=win_score, best_by=best_by)
-    for name in lower_is_better:
-        _check_reward_names(scores, lower_is_better=name)
     sizes = {"num_samples": num_samples, "num_prompts": num_prompts, "max_new_tokens": max_new_tokens}
     check_sampling(temperature, **sizes, generation_batch_size=generation_batch_size)
     require_engine(engine)
     if tasks:
         find_harness()
-
-    opened = open_runs(list_paths(runs), out)
-    reference_run = _open_reference(reference, [run for run in opened if run.role == "policy"], out, say)
     judge = create_judge(judge, judge_model, judge_prompt)
-    data = DataSources(prompts if agent is None else read_agent_rows(prompts, num_prompts), pairs, demonstrations)
-    if prompts is None and pairs is None and demonstrations is None and not tasks:
-        data = DataSources.from_held_out(opened, say)
-    elif pairs is not None and judge is None and reference_run is None and all(r.role == "policy" for r in opened):
+
+    limits = {"max_new_tokens": max_new_tokens, "max_turns": max_turns}
+    overrides = read_settings(settings) | {name: value for name, value in limits.items() if value is not None}
+    overrides |= {} if tool_timeout == TOOL_TIMEOUT else {"tool_timeout": tool_timeout}
+    opened, reference_run = _open_models(list_paths(runs), reference, overrides, out, say)
+    policies = [run for run in opened if run.role == "policy"]
+    prompting = choose_prompting(policies, say)
+
+    players = {"tools": tools, "environment_factory": environment_factory, "agent": agent}
+    is_held_out = prompts is None and pairs is None and demonstrations is None and not tasks
+    toolbox = None
+    if is_held_out or prompts is not None:
+        toolbox = prompting.create_toolbox({name: value for name, value in players.items() if value})
+    if toolbox is not None and toolbox.agent is not None:
+        prompts = read_agent_rows(prompts, num_prompts)
+
+    given = ({} if reward is None else {"score": reward}) | dict(scores)
+    data = DataSources(prompts, pairs, demonstrations)
+    if is_held_out:
+        data = DataSources.from_held_out(opened, say, with_columns=bool(given) or prompting.metric is not None)
+    if pairs is not None and judge is None and reference_run is None and len(policies) == len(opened):
         say(PAIRS_UNUSED)
-    _check_comparisons(data, reference_run, judge, best_of, has_reward=bool(scores))
     _require_data(opened, data, has_tasks=bool(tasks), has_reference=reference_run is not None)
 
-    sampling = Sampling(max_new_tokens, temperature, top_k, top_p) if temperature else Sampling(max_new_tokens, top_k=1)
-    plan = EvaluationPlan(
-        **data.load(opened, reference_run, max_new_tokens, num_prompts),
-        scores=scores if label is None else select_label(label, scores, opened),
-        win_score=win_score or next(iter(scores), None),
-        lower_is_better=tuple(lower_is_better),
-        sampling=sampling,
-        draws=num_samples,
-        seed=seed,
-        device=pick_device(device),
-        progress=ProgressLines(quiet=say is not messages.log),
-        judge=judge,
-        tasks=tasks.split(",") if isinstance(tasks, str) and tasks else tasks,
-        task_limit=task_limit,
-        generation_batch_size=generation_batch_size,
-        engine=engine,
-        label=label,
-        num_probed=num_prompts,
-        toolbox=toolbox,
-        max_turns=max_turns,
-    )
-    with toolbox or nullcontext():
+    scores = given if label is None else select_label(label, given, opened)
+    scores, metric = (scores, None) if data.prompts is None else add_metric(scores, prompting, say, RESERVED_NAMES)
+    scores |= {each.name: each for each in list_own_rewards(toolbox, has_others=bool(scores))}
+    _check_reward_names(scores, win_score=win_score, best_by=best_by)
+    for name in lower_is_better:
+        _check_reward_names(scores, lower_is_better=name)
+    _check_comparisons(data, reference_run, judge, best_of, has_reward=bool(scores))
+
+    loaded = data.load(opened, reference_run, prompting.max_new_tokens, num_prompts)
+    if loaded["prompts"]:
+        is_asked_for = given or METRIC in prompting.given or best_of or metric in (win_score, *lower_is_better)
+        scores = keep_applicable(scores, None if is_asked_for else metric, policies[0], loaded["prompts"])
+    metric = metric if loaded["prompts"] and metric in scores else None
+
+    if temperature is None:  # The verdict's figure is that of the greedy responses.
+        asks_for_samples = num_samples > 1 or best_of is not None or top_k > 0 or top_p != TOP_P
+        temperature = TEMPERATURE if metric is None or asks_for_samples else 0.0
+    with toolbox or nullcontext(), keep_replies_until_done(opened[0].directory.evaluation) as cache:
+        plan = EvaluationPlan(
+            **loaded,
+            scores=scores,
+            win_score=win_score or next(iter(scores), None),
+            lower_is_better=tuple(lower_is_better),
+            metric=metric,
+            sampling=prompting.build_sampling(temperature, top_k, top_p),
+            draws=num_samples,
+            seed=seed,
+            device=pick_device(device),
+            progress=ProgressLines(quiet=say is not messages.log),
+            judge=judge and judge.with_cache(cache),
+            judge_cache=cache,
+            tasks=tasks.split(",") if isinstance(tasks, str) and tasks else tasks,
+            task_limit=task_limit,
+            generation_batch_size=generation_batch_size,
+            engine=engine,
+            label=label,
+            num_probed=num_prompts,
+            toolbox=toolbox,
+            max_turns=prompting.responses.max_turns,
+        )
         return _evaluate_all(opened, reference_run, plan, best_of, best_by, say)
 
 
-def _create_toolbox(tools: Any, factory: Any, timeout: float | None, agent: AgentFunction | None) -> Toolbox | None:
-    if not (tools or factory or agent):
-        return None
-    return Toolbox(tools, factory, timeout, None if agent is None else Agent(agent))
+def _open_models(
+    paths: Sequence[str],
+    reference: Location | None,
+    overrides: Mapping[str, Any],
+    out: str | Path | None,
+    say: Callable[[str], None],
+) -> tuple[list[EvaluatedRun], EvaluatedRun | None]:
+    """Open the models and the reference. A run that is evaluated is asked as it was trained, unless it is both."""
+    if not paths:
+        raise ConfigError("there is no model to evaluate", hint="pass a run, a model folder or a Hub ID")
+    opened = open_runs(paths, out)
+    runs = [apply_settings(run if run.is_run else ask_like(run, opened), overrides) for run in opened]
+    policies = [run for run in runs if run.role == "policy"]
+
+    if (base := _open_reference(reference, policies, out, say)) is not None:
+        base = apply_settings(ask_like(base, policies), overrides)
+        policies = [*(run for run in policies if run.place != base.place), base]
+    if policies and (notice := describe_instructions(policies)):
+        say(notice)
+    return runs, base
 
 
 def _evaluate_all(
@@ -234,11 +282,11 @@ def _evaluate_all(
     return results
 
 
-def check_sampling(temperature: float, **counts: int) -> None:
-    if temperature < 0:
+def check_sampling(temperature: float | None, **counts: int | None) -> None:
+    if temperature is not None and temperature < 0:
         raise ConfigError(f"temperature must be at least 0, got {temperature:g}")
     for name, count in counts.items():
-        if count < 1:
+        if count is not None and count < 1:
             raise ConfigError(f"{name} must be at least 1, got {count}")
 
 
@@ -255,7 +303,8 @@ def _check_comparisons(
 
 
 def _require_data(runs: Sequence[EvaluatedRun], data: DataSources, *, has_tasks: bool, has_reference: bool) -> None:
-    has_policy_data = data.prompts or data.demonstrations or has_tasks or (has_reference and data.pairs is not None)
+    has_rows = data.prompts is not None or data.demonstrations is not None
+    has_policy_data = has_rows or has_tasks or (has_reference and data.pairs is not None)
     for run in runs:
         if run.role == "policy" and not has_policy_data:
             needed = "prompts or demonstrations"

@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
 import torch
 
+from fairlead.algorithms import REGISTRY
 from fairlead.config import DataSection, ModelSection, Recipe
 from fairlead.data.rendering.templates import TEMPLATES
-from fairlead.errors import ConfigError, RunError
+from fairlead.errors import ConfigError, FairleadError, RunError
+from fairlead.evaluation.prompting import Prompting
 from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.models.architecture import get_max_positions, is_classifier
-from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer, read_meta, resolve_folder
-from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.folders import is_adapter
+from fairlead.models.loading.load import load_recipe_tokenizer
+from fairlead.models.loading.saved_model import NO_LIMIT, open_saved_model
 from fairlead.models.roles import Models
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_results_folder, get_run_folder, identify_model, resolve_recipe_path
 from fairlead.rollout import policy
 from fairlead.run.loading.manifest import FORMAT_VERSION, format_now, read_versions
 from fairlead.run.settings.resolve import resolve
-
-NO_LENGTH_LIMIT = 2**20
-"""The context length of a model that has no limit on its positions."""
 
 
 def open_finished_run(path: Path | str) -> RunDirectory:
@@ -72,52 +74,68 @@ def _is_run(path: Path | str) -> bool:
 def _open_run(path: Path | str) -> EvaluatedRun:
     directory = open_finished_run(get_run_folder(Path(path)))
     recipe = resolve(directory.recipe).recipe
-    meta = read_meta(directory.model)
-    template = meta.get("template", recipe.data.template)
-    tokenizer = load_tokenizer(str(directory.model))
-    return EvaluatedRun(directory, recipe, meta.get("role", "policy"), template, tokenizer, str(directory.path))
+    saved = open_saved_model(directory.path)
+    role = saved.meta.get("role", "policy")
+    template = saved.template or recipe.data.template
+    return EvaluatedRun(directory, recipe, role, template, saved.tokenizer, saved, Prompting.read(directory, recipe))
 
 
-def open_model(path: Path | str, beside: Sequence[EvaluatedRun] = (), home: Path | str | None = None) -> EvaluatedRun:
+def open_model(
+    path: Path | str,
+    beside: Sequence[EvaluatedRun] = (),
+    home: Path | str | None = None,
+    *,
+    tokenizer_path: str | None = None,
+) -> EvaluatedRun:
     """Open a finished run, or any other model by its folder, file or Hub ID.
 
     A model that is not a run gets the length limit of the runs in ``beside``, and their template if it has none. If
-    they started from it, it is also quantised and prompted as it was in training. Its results go to its own folder
-    under ``home``. Raises RunError or ModelError if it cannot be opened.
+    they started from it, it is also quantised as it was in training. Its results go to its own folder under
+    ``home``. Raises RunError or ModelError if it cannot be opened.
     """
     if _is_run(path):
         return _open_run(path)
     path = str(path)
-    folder = resolve_folder(path)
-    meta = read_meta(folder)
+    saved = open_saved_model(path)
     descendants = [run.recipe for run in beside if get_starting_model(run) == identify_model(path)]
     quantised = next((recipe.model for recipe in descendants if recipe.model.quantize), None)
     precision = {} if quantised is None else quantised.model_dump(include={"dtype", "adapter", "quantize"})
-    section = ModelSection(path=path, **precision)
-    tokenizer, template = load_recipe_tokenizer(section, ())
+    section = ModelSection(path=path, tokenizer=tokenizer_path, **precision)
+    tokenizer, template = load_recipe_tokenizer(section, (), saved=saved)
     if template is None and not tokenizer.chat_template:
-        template = next((run.template for run in beside if _supports_template(tokenizer, run.template)), "plain")
-    is_adapter = folder is not None and (folder / "adapter_config.json").is_file()
-    config = None
-    if not is_adapter:
-        config = read_config(path if folder is None else str(folder))
-    limits = [run.recipe.data for run in beside]
-    data = DataSection(
-        chat_template_kwargs=descendants[0].data.chat_template_kwargs if descendants and template is None else {},
-        max_length=min(
-            max((limit.max_length for limit in limits), default=NO_LENGTH_LIMIT),
-            (config and get_max_positions(config)) or NO_LENGTH_LIMIT,
-        ),
-    )
-    role: Literal["policy", "reward"] = meta.get("role", "reward" if is_classifier(config) else "policy")
+        template = next((run.template for run in beside if supports_template(tokenizer, run.template)), "plain")
+    config = None if is_adapter(saved.origin) else saved.config
+    limit = max((run.recipe.data.max_length for run in beside), default=NO_LIMIT)
+    data = DataSection(max_length=min(limit, (config and get_max_positions(config)) or NO_LIMIT))
+
+    role: Literal["policy", "reward"] = saved.meta.get("role", "reward" if is_classifier(config) else "policy")
     recipe = Recipe(algorithm="evaluate", model=section, data=data)
-    return EvaluatedRun(
-        RunDirectory(get_results_folder(path, home)), recipe, role, template or "auto", tokenizer, path, is_run=False
-    )
+    directory = RunDirectory(get_results_folder(path, home))
+    prompting = _read_source_run(Path(path))
+    return EvaluatedRun(directory, recipe, role, template or "auto", tokenizer, saved, prompting, is_run=False)
 
 
-def _supports_template(tokenizer: Any, template: str) -> bool:
-    """Return whether every special token of a named template is in the tokenizer's vocabulary."""
+def _read_source_run(path: Path) -> Prompting:
+    """Return the record of the run from which a model was merged or exported, if that run is still there."""
+    with suppress(OSError, ValueError, LookupError, FairleadError):
+        if path.suffix == ".gguf":
+            exported = json.loads(path.with_name("export.json").read_bytes())
+            path = Path(exported["model"]) if path.name in exported["files"] else path
+        if (path / "merge.json").is_file():
+            merged = json.loads((path / "merge.json").read_bytes())
+            path = Path(resolve_recipe_path(path, (merged["adapters"] or [merged["base"]])[-1]["path"]))
+
+        directory = RunDirectory(get_run_folder(path))
+        # Resolving the recipe of a custom algorithm would import it.
+        if directory.recipe.is_file() and directory.read_recipe()["algorithm"] in REGISTRY:
+            return Prompting.read(directory, resolve(directory.recipe).recipe, imports_code=False)
+    return Prompting()
+
+
+def supports_template(tokenizer: Any, template: str) -> bool:
+    """Return whether the tokenizer has its own chat template, or else every special token of a named one."""
+    if template == "chat":
+        return bool(tokenizer.chat_template)
     return template in TEMPLATES and set(TEMPLATES[template].marks) <= set(tokenizer.get_vocab())
 
 

@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from fairlead.evaluation.alike import describe_instructions
 from fairlead.evaluation.judged import judge_against_reference
-from fairlead.evaluation.opening import (
-    load_policy,
-)
+from fairlead.evaluation.metric import write_failures
+from fairlead.evaluation.opening import load_policy
 from fairlead.evaluation.preferred import measure_implicit_accuracy
 from fairlead.evaluation.responses import (
     EvaluatedRun,
@@ -20,6 +20,7 @@ from fairlead.evaluation.responses import (
     measure_responses,
     sample_best_of,
     sample_responses,
+    warn_of_cut_responses,
     write_responses,
 )
 from fairlead.evaluation.tasks import run_tasks
@@ -44,7 +45,7 @@ class ReferenceResults:
 
 
 def evaluate_reference(run: EvaluatedRun, plan: EvaluationPlan) -> ReferenceResults:
-    sampled = sample_responses(run, plan, load_policy(run, plan.device), draws=plan.draws)
+    sampled = _sample(run, plan)
     metrics, columns = measure_responses(sampled, plan, None)
     metadata = {"run": run.name, "model": identify_model(run.path), **_describe_setup(plan, None)}
     metrics, counts = _add_perplexity(metrics, sampled, plan)
@@ -58,7 +59,7 @@ def evaluate_policy(
     """Write the policy's metrics and responses, and those of the reference, and return the metrics."""
     base = None if before is None else before.answers
     is_base = base is not None and base.run.place == run.place
-    sampled = base if base and is_base else sample_responses(run, plan, load_policy(run, plan.device), draws=plan.draws)
+    sampled = base if base and is_base else _sample(run, plan)
     metrics, columns = measure_responses(sampled, plan, base)
     metrics, counts = _add_perplexity(metrics, sampled, plan)
     if is_base and before is not None:
@@ -74,6 +75,7 @@ def evaluate_policy(
         say(note)
     if plan.prompts:
         write_responses(run.directory, "responses.jsonl", sampled, columns)
+    write_failures(sampled, plan.metric)
     if before is not None and not is_base:
         run.directory.write_json("evaluation/reference.json", before.written)
         write_responses(run.directory, "reference.jsonl", before.answers, before.columns)
@@ -82,6 +84,12 @@ def evaluate_policy(
             (run.directory.evaluation / stale).unlink(missing_ok=True)
     metadata = _describe_setup(plan, base) | {"data": counts} | ({"notes": notes} if notes else {})
     return _write_metrics(run, metrics, metadata)
+
+
+def _sample(run: EvaluatedRun, plan: EvaluationPlan) -> SampledRun:
+    sampled = sample_responses(run, plan, load_policy(run, plan.device), draws=plan.draws)
+    warn_of_cut_responses(run, sampled.rollouts, plan.sampling)
+    return sampled
 
 
 def _evaluate_tasks(run: EvaluatedRun, plan: EvaluationPlan) -> dict[str, Estimate]:
@@ -96,7 +104,8 @@ def _describe_differences(run: EvaluatedRun, reference: EvaluatedRun) -> list[st
     notes: list[str] = []
     ours = run.renderer()
     theirs = reference.renderer()
-    is_same_prompt = ours.prompt_text("?") == theirs.prompt_text("?")
+    has_same_instructions = describe_instructions([run, reference]) is None  # Other ones have their own notice.
+    is_same_prompt = ours.prompt_text("?") == theirs.prompt_text("?") or not has_same_instructions
     if not is_same_prompt:
         notes.append(
             f"{run.name} is prompted in its own template ({ours.template}), {reference.name} in its own "
@@ -117,6 +126,7 @@ def _describe_setup(plan: EvaluationPlan, base: SampledRun | None) -> dict[str, 
         "draws": plan.draws,
         "sampling": asdict(plan.sampling),
         "seed": plan.seed,
+        **({"metric": plan.metric} if plan.metric else {}),
         **({"lower_is_better": list(plan.lower_is_better)} if plan.lower_is_better else {}),
     }
 

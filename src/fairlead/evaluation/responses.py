@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -18,6 +18,8 @@ from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.errors import ConfigError
+from fairlead.evaluation.prompting import Prompting
+from fairlead.models.loading.saved_model import SavedModel
 from fairlead.models.roles import Models
 from fairlead.ops.kl import k1
 from fairlead.results.diagnostics.diversity import distinct_n
@@ -52,13 +54,14 @@ from fairlead.types import (
     Reward,
     Rollout,
     Sampling,
+    Scores,
     ShowProgress,
     Text,
     no_progress,
 )
+from fairlead.utils import messages
 
 NUM_PROMPTS = 64
-MAX_NEW_TOKENS = 64
 TEMPERATURE = 1.0
 TOP_P = 1.0
 """The defaults of both `evaluate` and `compare`, which therefore judge the same responses."""
@@ -77,9 +80,16 @@ class EvaluatedRun:
     role: Literal["policy", "reward"]
     template: str
     tokenizer: Any
-    path: str
-    """The run, folder, file or Hub ID to load."""
+    saved: SavedModel
+    prompting: Prompting
     is_run: bool = True
+    template_options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """Arguments for the template. Those that the model was trained with are its defaults already."""
+
+    @property
+    def path(self) -> str:
+        """The run, folder, file or Hub ID to load."""
+        return self.saved.path
 
     @property
     def name(self) -> str:
@@ -90,10 +100,10 @@ class EvaluatedRun:
         return self.directory.path.resolve()
 
     def find_length_limit(self, new_tokens: int) -> int:
-        """Return the limit on a prompt and its response together. One that was chosen automatically can grow."""
-        if self.recipe.auto or not self.is_run:
-            return extend_length_limit(self.recipe, new_tokens, self.path)
-        return self.recipe.data.max_length
+        """Return the limit on a prompt and its response together. It grows, unless the user has set both limits."""
+        if self.is_run and not self.recipe.auto and "max_new_tokens" in self.prompting.given:
+            return self.recipe.data.max_length
+        return extend_length_limit(self.recipe, new_tokens, self.path)
 
     def renderer(self, new_tokens: int = 0) -> Renderer:
         """Return a renderer with the run's template and limits that leaves room for ``new_tokens`` after the prompt."""
@@ -106,16 +116,17 @@ class EvaluatedRun:
                 hint=f"lower max_new_tokens below {limit}",
             )
         max_prompt_length = room if data.max_prompt_length is None else min(room, data.max_prompt_length)
-        arguments = data.chat_template_kwargs
-        if self.is_run:  # The other arguments were saved as defaults of the run's template.
-            arguments = {name: value for name, value in arguments.items() if name == "tools"}
-        return create_renderer(
+        renderer = create_renderer(
             self.tokenizer,
             template=self.template,
             max_length=limit,
             max_prompt_length=max_prompt_length,
-            chat_template_kwargs=arguments,
+            chat_template_kwargs={"tools": self.saved.tools, **self.template_options},
         )
+        if self.role != "policy":
+            return renderer
+        renderer.truncates_prompts = self.prompting.data.truncate_prompts
+        return renderer.stopping_at(self.saved.configured_ends)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +168,10 @@ class EvaluationPlan:
     toolbox: Toolbox | None = None
     max_turns: int | None = None
     lower_is_better: Sequence[str] = ()
+    metric: str | None = None
+    """The name of the reward that is the run's `train.metric`."""
+    judge_cache: Path | None = None
+    """The file in which a reward that is an LLM judge keeps its replies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +187,8 @@ class SampledRun:
     """The number of responses per prompt."""
     rollouts: list[Rollout]
     scores: dict[str, list[float]]
+    unscored: Mapping[str, Collection[int]] = field(default_factory=dict[str, Collection[int]])
+    """For each reward, the responses to which it does not apply. Their scores are placeholders."""
 
     def by_prompt(self, values: Sequence[Any]) -> list[Sequence[Any]]:
         """Group per-response values into one list per prompt."""
@@ -197,7 +214,7 @@ def sample_responses(
         sampler = EpisodeSampler(sampler, plan.toolbox, plan.max_turns)
     # A reward may read the environments, so it is called while they are open. Other rewards are loaded one at a time.
     sources = plan.scores if plan.toolbox is not None and plan.toolbox.makes_problems else {}
-    rewards = {name: open_reward(source, renderer, device=plan.device) for name, source in sources.items()}
+    rewards = {name: _open_reward(plan, name, renderer) for name in sources}
     try:
         by_sample = [
             sample_and_score(sampler, plan.prompts, rewards, sampling=plan.sampling, key=(plan.seed, purpose, sample))
@@ -208,28 +225,45 @@ def sample_responses(
 
     rollouts = [rollout for group in zip(*(each for each, _ in by_sample), strict=True) for rollout in group]
     scores: dict[str, list[float]] = {}
+    unscored: dict[str, set[int]] = {}
     for name in plan.scores:
         if name in rewards:
-            values = [fill_missing(scored[name], sampled).values for sampled, scored in by_sample]
-            scores[name] = [value for group in zip(*values, strict=True) for value in group]
+            filled = [fill_missing(scored[name], sampled) for sampled, scored in by_sample]
+            scores[name] = [value for group in zip(*(each.values for each in filled), strict=True) for value in group]
+            unscored[name] = {index * draws + draw for draw, each in enumerate(filled) for index in each.missing}
         else:
-            scores[name] = score_responses(run, plan, name, rollouts)
-    return SampledRun(run, models, draws, rollouts, scores)
+            scored = score_responses(run, plan, name, rollouts)
+            scores[name] = list(scored.values)
+            unscored[name] = set(scored.missing)
+    return SampledRun(run, models, draws, rollouts, scores, unscored)
 
 
-def score_responses(run: EvaluatedRun, plan: EvaluationPlan, name: str, rollouts: Sequence[Rollout]) -> list[float]:
+def warn_of_cut_responses(run: EvaluatedRun, rollouts: Sequence[Rollout], sampling: Sampling) -> None:
+    """A response without its end may score nothing. A user who has set the limit expects that."""
+    num_cut = sum(not rollout.finished for rollout in rollouts)
+    if num_cut and "max_new_tokens" not in run.prompting.given:
+        messages.warn(
+            f"warning: {num_cut} of the {len(rollouts)} responses of {run.name} did not end within "
+            f"{sampling.max_new_tokens} new tokens; raise --max-new-tokens to measure whole responses"
+        )
+
+
+def _open_reward(plan: EvaluationPlan, name: str, renderer: Renderer) -> Reward:
+    return open_reward(plan.scores[name], renderer, device=plan.device, judge_cache=plan.judge_cache)
+
+
+def score_responses(run: EvaluatedRun, plan: EvaluationPlan, name: str, rollouts: Sequence[Rollout]) -> Scores:
     """Return the scores of the plan's reward ``name``. The responses are ordered by prompt, equally many for each."""
-    renderer = run.renderer(plan.sampling.max_new_tokens)
-    reward = plan.opened.get(name) or open_reward(plan.scores[name], renderer, device=plan.device)
+    reward = plan.opened.get(name) or _open_reward(plan, name, run.renderer(plan.sampling.max_new_tokens))
     with plan.progress(f"{run.name}: {name} of responses"):
-        scores = list(reward(rollouts).values)
+        scores = reward(rollouts)
     if not isinstance(reward, ModelReward | EnsembleReward):
         return scores
 
     plan.opened[name] = reward
     draws = len(rollouts) // len(plan.prompts)
     keys = [(name, index // draws, rollout.text) for index, rollout in enumerate(rollouts)]
-    return list(map(plan.scored.setdefault, keys, scores))
+    return replace(scores, values=tuple(map(plan.scored.setdefault, keys, scores.values)))
 
 
 def _start_phase(
@@ -266,11 +300,21 @@ def measure_responses(
     if not answers.rollouts:
         return {}, {}
     columns = _compute_columns(answers, plan, base)
-    means = {name: [fmean(group) for group in answers.by_prompt(values)] for name, values in columns.items()}
-    metrics = {name: estimate_mean(values) for name, values in means.items()}
-    metrics |= {name: metrics[name].clip(0.0, 1.0) for name in answers.scores if are_shares(columns[name])}
-    pass_or_fail = [name for name in (*answers.scores, "finished") if set(columns[name]) <= {0, 1}]
-    metrics |= {name: estimate_proportion(means[name]) for name in pass_or_fail}
+    metrics: dict[str, Estimate] = {}
+    for name, column in columns.items():
+        # A verdict leaves out the responses to which its metric does not apply.
+        skipped = answers.unscored.get(name, ()) if name == plan.metric else ()
+        groups = [[column[i] for i in group if i not in skipped] for group in answers.by_prompt(range(len(column)))]
+        values = [value for group in groups for value in group]
+        if not (means := [fmean(group) for group in groups if group]):
+            continue
+        if name in (*answers.scores, "finished") and set(values) <= {0, 1}:
+            metrics[name] = estimate_proportion(means)
+        elif name in answers.scores and are_shares(values):
+            metrics[name] = estimate_mean(means).clip(0.0, 1.0)
+        else:
+            metrics[name] = estimate_mean(means)
+
     texts = answers.by_prompt([rollout.text for rollout in answers.rollouts])
     metrics |= {f"distinct_{n}": distinct_n(texts, n) for n in (1, 2)}
     if base is not None and plan.win_score is not None:

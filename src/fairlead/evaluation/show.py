@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fairlead.data.sources import clip
+from fairlead.evaluation.metric import FAILURES_FILE
 from fairlead.results.diagnostics.meanings import get_meaning
+from fairlead.results.diagnostics.user_metric import NUM_FAILURES
 from fairlead.results.report.reward import PROBE_PREFIX
+from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.console import print_rows
 from fairlead.utils.sanitize import escape_control_characters
 
@@ -40,6 +45,25 @@ def print_evaluation(models: Mapping[str, Metrics]) -> None:
             print_rows([model, "mean [95 %]", "n"], details)
         if probes:
             _print_probes(model, probes)
+
+
+def describe_responses(folders: Sequence[Path]) -> Iterator[str]:
+    """Yield lines that say how the responses in the models' folders were sampled, and which ones fail the metric."""
+    setups = {folder: RunDirectory(folder).read_json("evaluation/metrics.json") for folder in folders}
+    setups = {folder: setup for folder, setup in setups.items() if setup.get("prompts")}
+    if sampling := next((setup["sampling"] for setup in setups.values()), None):
+        how = "greedily" if sampling["top_k"] == 1 else f"at temperature {sampling['temperature']:g}"
+        limit = sampling["max_new_tokens"]
+        yield f"responses were sampled {how} with at most {limit} tokens (--temperature, --max-new-tokens)"
+
+    for folder, setup in setups.items():
+        if "metric" not in setup or not (failures := RunDirectory(folder).read_jsonl(FAILURES_FILE)):
+            continue
+        count = f"{len(failures)} of {setup['prompts'] * setup['draws']}"
+        yield f"\n{count} responses of {setup['run']} fall short on {setup['metric']}: {folder / FAILURES_FILE}"
+        for row in failures[:NUM_FAILURES]:
+            expected = "" if row["answer"] is None else f", expected {clip(row['answer'])}"
+            yield escape_control_characters(f"  {clip(row['prompt'])} -> {clip(row['response'])}{expected}")
 
 
 def _print_probes(model: str, probes: Metrics) -> None:

@@ -14,7 +14,7 @@ from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
-from fairlead.rollout import endpoint
+from fairlead.rollout import endpoint, reply_cache
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rewards.group_judge import rank_in_groups
@@ -125,6 +125,8 @@ def test_a_run_estimates_its_requests_and_trains_on_the_scores(tmp_path, capsys)
         run = run_with_judge("grpo", tmp_path, url, **options, **{"tracking.console": True})
     # Four steps of three prompts are two rounds of six prompts, with four responses each.
     assert "the judge will get up to 48 requests" in capsys.readouterr().err and 40 < len(questions) <= 48
+    resumed = endpoint.Endpoint(url, "umpire", cache_file=run.path / reply_cache.FILE_NAME)
+    assert resumed.cost(questions, 8) == (0, 0)
     rows = [json.loads(line) for line in (run.path / "metrics.jsonl").read_text().splitlines()]
     first = next(row for row in rows if "objective/scores" in row)
     first_round = [1 + len(get_response(question)) % 10 for question in questions[:24]]

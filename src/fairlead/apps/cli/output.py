@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -25,14 +26,24 @@ Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Also show the de
 Seed = Annotated[int, typer.Option(help="Random seed.")]
 Device = Annotated[str, typer.Option(help="Device to run on: auto, cpu, cuda or mps.")]
 NumPrompts = Annotated[int, typer.Option(help="Number of prompts to use.")]
-MaxNewTokens = Annotated[int, typer.Option(help="Maximum length of a response, in tokens.")]
-Temperature = Annotated[float, typer.Option(help="Sampling temperature; 0 is greedy.")]
+MaxNewTokens = Annotated[
+    int | None, typer.Option(help="Maximum length of a response, in tokens. Default: the run's, or else 64.")
+]
+Temperature = Annotated[
+    float | None, typer.Option(help="Sampling temperature; 0 is greedy. Default: 1, or 0 for `train.metric`.")
+]
 JudgeModel = Annotated[
     str | None, typer.Option(help="Name of the judge model on its server. Default: the first one listed.")
 ]
 JudgePrompt = Annotated[
     Path | None, typer.Option(help="File with the judge's prompt, using the placeholders $prompt, $a and $b.")
 ]
+
+
+def split_settings(arguments: list[str]) -> tuple[list[str], list[str]]:
+    """Return the models and the `key=value` settings among a command's arguments. A folder's name may have a `=`."""
+    settings = [each for each in arguments if re.match(r"[\w.]+=", each) and not os.path.exists(each)]
+    return [each for each in arguments if each not in settings], settings
 
 
 def print_result(value: Any, as_json: bool, text: str) -> None:

@@ -21,6 +21,7 @@ from fairlead.apps.cli.output import (
     Settings,
     Temperature,
     print_result,
+    split_settings,
 )
 from fairlead.run.start import import_transformers
 
@@ -37,7 +38,8 @@ Rewards = Annotated[
         "--reward",
         "--score",
         metavar="[NAME=]RUN",
-        help="A reward run or module:function that scores the responses. May be repeated.",
+        help="A reward run or module:function that scores the responses. May be repeated. Default: the run's "
+        "train.metric.",
     ),
 ]
 Reference = Annotated[
@@ -162,7 +164,13 @@ def label(
 
 
 def evaluate(
-    runs: Annotated[list[str], typer.Argument(help="Finished runs, model folders, GGUF files or Hub IDs.")],
+    runs: Annotated[
+        list[str],
+        typer.Argument(
+            help="Finished runs, model folders, GGUF files or Hub IDs. KEY=VALUE overrides a setting of the run, such "
+            "as data.columns, data.system_prompt or train.metric."
+        ),
+    ],
     prompts: Annotated[
         str | None,
         typer.Option(help="A file of prompts or a prepared folder. Default: the run's held-out data."),
@@ -173,8 +181,8 @@ def evaluate(
     reference: Reference = "beginning",
     num_samples: Annotated[int, typer.Option(help="Number of responses per prompt.")] = 1,
     num_prompts: NumPrompts = 64,
-    max_new_tokens: MaxNewTokens = 64,
-    temperature: Temperature = 1.0,
+    max_new_tokens: MaxNewTokens = None,
+    temperature: Temperature = None,
     seed: Seed = 0,
     judge: Annotated[
         str | None,
@@ -218,8 +226,10 @@ def evaluate(
     from fairlead.evaluation import evaluate as run
     from fairlead.rollout.pairwise_judge import Judge
 
+    runs, settings = split_settings(runs)
     result = run(
         runs,
+        settings,
         prompts=prompts,
         pairs=pairs or None,
         demonstrations=demonstrations,
@@ -248,18 +258,19 @@ def evaluate(
     if as_json:
         print_result(result, True, "")
     else:
-        _print_evaluation(result, runs, out, f"at temperature {temperature:g} with at most {max_new_tokens} tokens")
+        _print_evaluation(result, runs, out)
 
 
-def _print_evaluation(result: dict[str, dict[str, Any]], runs: list[str], out: Path | None, sampling: str) -> None:
-    from fairlead.evaluation.show import print_evaluation
+def _print_evaluation(result: dict[str, dict[str, Any]], runs: list[str], out: Path | None) -> None:
+    from fairlead.evaluation.show import describe_responses, print_evaluation
     from fairlead.results.diagnostics.runs import find_results_folder
     from fairlead.results.report.ending import format_evaluation_summary
 
     print_evaluation(result)
-    if any("length" in metrics for metrics in result.values()):
-        print(f"responses were sampled {sampling} (--temperature, --max-new-tokens)", file=sys.stderr)
-    if text := format_evaluation_summary([find_results_folder(Path(run), out) for run in runs]):
+    folders = [find_results_folder(Path(run), out) for run in runs]
+    for line in describe_responses(folders):
+        print(line, file=sys.stderr)
+    if text := format_evaluation_summary(folders):
         print(f"\n{text}", file=sys.stderr)
 
 

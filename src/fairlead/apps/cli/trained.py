@@ -19,6 +19,7 @@ from fairlead.apps.cli.output import (
     Seed,
     Temperature,
     print_result,
+    split_settings,
 )
 from fairlead.errors import ConfigError
 from fairlead.run.start import import_transformers
@@ -120,7 +121,10 @@ def compare(
     context: typer.Context,
     models: Annotated[
         list[str],
-        typer.Argument(help="Runs, model folders, GGUF files or Hub IDs. One run is compared with its starting model."),
+        typer.Argument(
+            help="Runs, model folders, GGUF files or Hub IDs. One run is compared with its starting model. KEY=VALUE "
+            "overrides a setting of the run, such as data.columns, data.system_prompt or train.metric."
+        ),
     ],
     prompts: Annotated[
         str | None,
@@ -141,8 +145,8 @@ def compare(
     judge_prompt: JudgePrompt = None,
     reward: Annotated[str | None, typer.Option(help="A reward run or rule:NAME to use instead of a judge.")] = None,
     num_prompts: NumPrompts = 64,
-    max_new_tokens: MaxNewTokens = 64,
-    temperature: Temperature = 1.0,
+    max_new_tokens: MaxNewTokens = None,
+    temperature: Temperature = None,
     top_p: Annotated[float, typer.Option(help="Probability mass for nucleus sampling.")] = 1.0,
     seed: Seed = 0,
     out: Annotated[Path | None, typer.Option(help="Output folder. Default: runs/compared.")] = None,
@@ -151,10 +155,12 @@ def compare(
 ) -> None:
     """Compare the responses of several models side by side.
 
-    With --judge or --reward, win rates are reported too. The comparison is also written as an HTML page.
+    With --judge, --reward or the run's train.metric, win rates are reported too. The comparison is also written as an
+    HTML page.
     """
+    models, settings = split_settings(models)
     if vote:
-        _vote(context, models, device, as_json)
+        _vote(context, models, settings, device, as_json)
         return
     if prompts is None:
         raise ConfigError("compare has no prompts", hint="add --prompts FILE, or --vote to judge held-out prompts")
@@ -167,6 +173,7 @@ def compare(
     comparison = run(
         models,
         prompts,
+        settings,
         judge=None if judge is None else Judge(judge, model=judge_model, question=judge_prompt),
         reward=reward,
         num_prompts=num_prompts,
@@ -184,7 +191,7 @@ def compare(
     print(comparison.folder / "comparison.html", file=sys.stderr)
 
 
-def _vote(context: typer.Context, models: list[str], device: str, as_json: bool) -> None:
+def _vote(context: typer.Context, models: list[str], settings: list[str], device: str, as_json: bool) -> None:
     from fairlead.apps.voting.terminal import collect_votes, format_outcome
 
     # Votes have defaults of their own, so only the options that the user has typed count.
@@ -195,6 +202,7 @@ def _vote(context: typer.Context, models: list[str], device: str, as_json: bool)
         and (source := context.get_parameter_source(name))
         and source.name == "COMMANDLINE"
     }
+    options |= {"settings": settings} if settings else {}
     for name in ("judge", "judge_model", "judge_prompt", "reward", "out"):
         if name in options:
             raise ConfigError(f"--{name.replace('_', '-')} does not apply to --vote", hint="remove one of them")

@@ -5,20 +5,20 @@ from __future__ import annotations
 import gc
 import json
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 from pathlib import Path
 
 import numpy as np
 
-from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.apps.voting.ballot import Pair, Response
 from fairlead.data.heldout import problem_key, prompt_key
 from fairlead.data.history import read_history
 from fairlead.data.variants import find_first_rows, identify_prompts
 from fairlead.errors import ConfigError, DataError
+from fairlead.evaluation.alike import apply_settings, ask_like, find_learned_limit
 from fairlead.evaluation.data import HeldOut, load, load_held_out, load_prompts, read_agent_rows
 from fairlead.evaluation.evaluate import check_sampling
 from fairlead.evaluation.opening import get_starting_model, load_policy, open_model
@@ -27,9 +27,10 @@ from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.diagnostics.voting import find_obstacle
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.rollout.episodes.toolbox import Toolbox
+from fairlead.run.arguments import read_settings
 from fairlead.run.inputs.environment_rows import MIN_PROBLEMS
 from fairlead.run.monitoring.other_prompts import FILE_NAME as STORED_PROMPTS
-from fairlead.types import Prompt, Rollout, Sampling
+from fairlead.types import Prompt, Rollout
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device
 
@@ -50,6 +51,8 @@ class PairSettings:
     """Greedy responses show damage that sampling hides, and they differ only where the models do."""
     top_p: float = TOP_P
     seed: int = 0
+    settings: Sequence[str] = ()
+    """`key=value` strings that override the run's settings."""
 
 
 def sample_pairs(folder: Path, settings: PairSettings, voted_keys: Collection[str], device: str) -> list[Pair]:
@@ -57,16 +60,17 @@ def sample_pairs(folder: Path, settings: PairSettings, voted_keys: Collection[st
     directory = RunDirectory(folder)
     if obstacle := find_obstacle(directory.read_recipe(), directory.read_manifest()):
         raise ConfigError(f"cannot vote on {folder}: {obstacle}", hint="compare models in `fairlead studio` instead")
-    counts = {"num_prompts": settings.num_prompts, "max_new_tokens": settings.max_new_tokens}
-    check_sampling(settings.temperature, **{name: count for name, count in counts.items() if count is not None})
+    check_sampling(settings.temperature, num_prompts=settings.num_prompts, max_new_tokens=settings.max_new_tokens)
 
-    run = open_model(folder)
-    start = open_model(str(get_starting_model(run)), [run])
-    limit = settings.max_new_tokens or run.recipe.common.max_new_tokens
-    limit = limit or min(MAX_NEW_TOKENS, run.find_length_limit(MAX_NEW_TOKENS) // 2)
-    temperature = settings.temperature
-    sampling = Sampling(limit, temperature, 0, settings.top_p) if temperature else Sampling(limit, top_k=1)
-    toolbox = create_toolbox(run.recipe, {})
+    overrides = read_settings(settings.settings)
+    overrides |= {} if settings.max_new_tokens is None else {"max_new_tokens": settings.max_new_tokens}
+    run = apply_settings(open_model(folder), overrides)
+    start = apply_settings(ask_like(open_model(str(get_starting_model(run)), [run]), [run]), overrides)
+    prompting = run.prompting
+    limit = prompting.responses.max_new_tokens
+    limit = limit or max(find_learned_limit(run), min(MAX_NEW_TOKENS, run.find_length_limit(MAX_NEW_TOKENS) // 2))
+    sampling = replace(prompting.build_sampling(settings.temperature, top_p=settings.top_p), max_new_tokens=limit)
+    toolbox = prompting.create_toolbox()
     are_problems = toolbox is not None and toolbox.makes_problems
 
     with toolbox or nullcontext():
@@ -93,7 +97,7 @@ def sample_pairs(folder: Path, settings: PairSettings, voted_keys: Collection[st
             counts={},
             progress=ProgressLines(),
             toolbox=toolbox,
-            max_turns=None if toolbox is None else run.recipe.settings.max_turns,
+            max_turns=prompting.responses.max_turns,
         )
         messages.log(f"{run.name} and its starting model {start.name} respond to {len(prompts)} prompts")
         before, after = _sample(start, plan), _sample(run, plan)

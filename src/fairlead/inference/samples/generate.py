@@ -9,20 +9,25 @@ import math
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import torch
 from pydantic import Field, model_validator
 
-from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import Recipe
 from fairlead.data.agent_rows import load_agent_rows
 from fairlead.data.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import write_jsonl
 from fairlead.errors import ConfigError
-from fairlead.evaluation.opening import open_finished_run
+from fairlead.evaluation.alike import choose_prompting
+from fairlead.evaluation.data import restore_prompts
+from fairlead.evaluation.opening import open_model
+from fairlead.evaluation.prompting import READING, RENDERING, Prompting, is_setting
+from fairlead.evaluation.reading import choose_reading
+from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.images.locations import use_image_settings
 from fairlead.inference.samples.settings import Settings, parse_command_settings, require_jsonl
 from fairlead.models.architecture import get_max_positions
@@ -30,23 +35,25 @@ from fairlead.models.loading.fingerprint import fingerprint_model
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.inference import read_run_settings
 from fairlead.models.loading.load import load_recipe_tokenizer, resolve_folder
-from fairlead.rollout.engines import open_sampler
+from fairlead.models.loading.saved_model import SavedModel
+from fairlead.rollout.engines import open_sampler, require_engine
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.episodes.sampler import EpisodeSampler
 from fairlead.rollout.episodes.toolbox import Toolbox
 from fairlead.rollout.policy import load_policy, require_policy
+from fairlead.rollout.reply_cache import keep_replies_until_done
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rewards.settings import RewardSource
 from fairlead.rollout.rows import build_prompt_rows, build_sample_rows, build_scored_rows, select_round_prompts
 from fairlead.rollout.select import mask_top_k
 from fairlead.rollout.settings import EpisodeSettings, GenerationSettings
 from fairlead.rollout.store import RolloutStore, choose_chunk_size
-from fairlead.run.inputs.data_length import extend_length_limit, fit_all_prompts
+from fairlead.run.arguments import read_settings
+from fairlead.run.inputs.data_length import fit_all_prompts
 from fairlead.run.inputs.images import refuse_unsupported
 from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.loading.build import build_renderer
 from fairlead.run.loading.compilation import compile_for_sampling
-from fairlead.run.settings.resolve import resolve
 from fairlead.types import Prompt, Rollout
 from fairlead.utils import messages
 from fairlead.utils.devices import pick_device
@@ -54,9 +61,7 @@ from fairlead.utils.devices import pick_device
 OTHERS = (
     "seed",
     "threads",
-    *(f"data.{name}" for name in ("format", "columns", "limit", "template", "max_length", "max_prompt_length")),
-    *("data.chat_template_kwargs", "data.labels", "data.ignore_columns", "data.system_prompt", "data.image_size"),
-    *("data.image_folder", "data.skip_broken_images"),
+    *(f"data.{name}" for name in (*READING, *RENDERING, "limit", "max_length", "max_prompt_length")),
     *(f"model.{name}" for name in ("device", "dtype", "tokenizer", "quantize", "adapter", "attention", "kernels")),
 )
 """The recipe settings that apply to this command."""
@@ -112,7 +117,7 @@ def generate(
     Args:
         model: a run, a folder or a Hub ID.
         prompts: a file, a prepared folder or a Hub ID.
-        settings: the fields of `GenerateSettings` and the keys in `OTHERS`.
+        settings: the fields of `GenerateSettings` and the keys in `OTHERS`. They override those of the run.
         prompts_out: a file to which the sampled prompts are also written.
         objects: functions and classes that replace the settings `tools`, `environment_factory` and `agent`.
 
@@ -121,26 +126,37 @@ def generate(
     """
     out = Path(out)
     require_jsonl(out)
-    recipe = _build_recipe(str(model), settings)
+    overrides = read_settings(settings)
+    require_engine(overrides.get("engine", "native"))
+
+    run = open_model(model, tokenizer_path=overrides.get("model.tokenizer"))
+    given = {key: value for key, value in overrides.items() if is_setting(key)}
+    run = replace(run, prompting=run.prompting.override(given))
+    prompting = choose_prompting([run], say)
+    recipe = _build_recipe(str(model), run, prompting, overrides)
     require_packages(recipe)
     options: GenerateSettings = recipe.settings
     if recipe.threads is not None:
         torch.set_num_threads(recipe.threads)
-    toolbox = create_toolbox(recipe, objects)
+    toolbox = prompting.create_toolbox(objects)
     if toolbox is not None and toolbox.agent is not None:
         records, counts = load_agent_rows(str(prompts), limit=recipe.data.limit)
     else:
-        with use_image_settings(recipe.data.image_folder, recipe.data.skip_broken_images):
-            records, counts = load_records(str(prompts), Prompt, limit=recipe.data.limit, **recipe.data.reading_options)
+        reading = choose_reading([prompting], str(prompts), Prompt)
+        with use_image_settings(reading.image_folder, reading.skip_broken_images):
+            records, counts = load_records(str(prompts), Prompt, limit=recipe.data.limit, **reading.reading_options)
+        records = records if "data.template" in overrides else restore_prompts(records, [run])
     num_samples = options.best_of or options.num_samples
     if counts.first_image:
         refuse_unsupported(recipe, has_tools=toolbox is not None)
-    rollouts, renderer, dropped = _sample(recipe, records, num_samples, out, say, toolbox)
+    rollouts, renderer, dropped = _sample(recipe, run.saved, records, num_samples, out, say, toolbox)
     gc.collect()  # Modules form reference cycles, so the policy would otherwise stay loaded with the reward.
     rows = build_sample_rows(rollouts, num_samples, renderer)
     scores = {}
     if options.reward is not None:
-        rewards = open_reward(options.reward, renderer, device=pick_device(recipe.model.device))(rollouts)
+        with keep_replies_until_done(out) as cache:
+            device = pick_device(recipe.model.device)
+            rewards = open_reward(options.reward, renderer, device=device, judge_cache=cache)(rollouts)
         rows = list(build_scored_rows(rows, rollouts, rewards, [None] * len(rollouts)))
         by_prompt = torch.tensor(rewards.values, dtype=torch.float64).view(-1, num_samples)
         means = [mean for mean in by_prompt.mean(1).tolist() for _ in range(num_samples)]
@@ -180,22 +196,26 @@ def describe(result: Mapping[str, Any]) -> str:
     )
 
 
-def _build_recipe(model: str, settings: Settings) -> Recipe:
-    """Apply the settings on top of those that the run was trained with."""
-    start: dict[str, Any] = {}
-    trained = None
+def _build_recipe(model: str, run: EvaluatedRun, prompting: Prompting, overrides: Mapping[str, Any]) -> Recipe:
+    """Apply the user's settings on top of the run's. Its system prompt and template are in its tokenizer."""
+    data: dict[str, Any] = {"truncate_prompts": prompting.data.truncate_prompts}
+    if run.saved.tools:
+        data["chat_template_kwargs"] = {"tools": list(run.saved.tools)}
     if (Path(model) / "recipe.yaml").is_file():
-        trained = resolve(open_finished_run(model).recipe).recipe
-        start["data"] = trained.data.model_dump(include={"max_length", "max_prompt_length"})
-    start["model"] = read_run_settings(model, pick_device("auto")).model_dump(mode="json", exclude_unset=True)
-    if trained is not None and trained.auto:
-        options = parse_command_settings("generate", settings, GenerateSettings, OTHERS, start).settings
-        start["data"]["max_length"] = extend_length_limit(trained, options.max_new_tokens, model)
-    return parse_command_settings("generate", settings, GenerateSettings, OTHERS, start)
+        data["max_length"] = run.find_length_limit(prompting.max_new_tokens)
+        data["max_prompt_length"] = run.recipe.data.max_prompt_length
+
+    start = {
+        "model": read_run_settings(model, pick_device("auto")).model_dump(mode="json", exclude_unset=True),
+        "data": data,
+        "generate": prompting.responses.model_dump(mode="json"),
+    }
+    return parse_command_settings("generate", overrides, GenerateSettings, OTHERS, start)
 
 
 def _sample(
     recipe: Recipe,
+    saved: SavedModel,
     records: Sequence[Prompt],
     num_samples: int,
     out: Path,
@@ -206,12 +226,12 @@ def _sample(
     options = recipe.settings
     path = str(recipe.model.path)
     require_policy(path)
-    tokenizer, template = load_recipe_tokenizer(recipe.model, (), "policy")
+    tokenizer, template = load_recipe_tokenizer(recipe.model, (), "policy", saved)
     if "max_length" not in recipe.data.model_fields_set:
         context = get_max_positions(read_base_config(path))
         has_agent = toolbox is not None and toolbox.agent is not None
         recipe = fit_all_prompts(recipe, tokenizer, template, records, context, has_agent=has_agent)
-    renderer = build_renderer(recipe, tokenizer, template)
+    renderer = build_renderer(recipe, tokenizer, template).stopping_at(saved.configured_ends)
     fitting, lengths = renderer.prompts(records)
     prompts = [prompt for prompt, _ in fitting]
     if options.rollout_size is not None:
