@@ -213,3 +213,18 @@ def test_a_delivery_that_is_killed_leaves_no_verdict_next_to_another_model(monke
 
     again = align({"dpo.beta": 0.2})
     assert again.verdict == first.verdict and again.summary["model_fingerprint"] == first.summary["model_fingerprint"]
+
+
+@pytest.mark.slow
+def test_other_weights_that_version_0_6_has_left_in_the_folder_of_align_do_not_get_its_verdict():
+    home = align_anew({"dpo.beta": 0.2}).path
+    summary = json.loads((home / "summary.json").read_bytes())
+    del summary["model_fingerprint"]
+    (home / "summary.json").write_text(json.dumps(summary))
+    for name in ("findings", "model"):
+        shutil.rmtree(home / name)
+    shutil.copytree(home / "sft/model", home / "model")
+
+    verdict = align({"dpo.beta": 0.2}).verdict
+    assert summary["model_stage"] == "dpo" and verdict["result"] == "too little held-out data to tell"
+    assert verdict["next"] == "fairlead check runs/align" and fairlead.check(home)["result"] == "improved"

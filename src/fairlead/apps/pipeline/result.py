@@ -20,7 +20,13 @@ from fairlead.results.diagnostics.outcome import Result, read_verdict
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.afterwards.revision import point_commands_to
-from fairlead.run.ending.evidence_files import EvidenceFiles, load_findings
+from fairlead.run.ending.evidence_files import (
+    FINGERPRINT_KEY,
+    EvidenceFiles,
+    load_findings,
+    lock_evidence,
+    publish_verdict,
+)
 from fairlead.utils import messages
 
 CAVEATS = (Result.DAMAGED, Result.WORSE, Result.OVEROPTIMISED, Result.SPECIALISED, Result.UNCONFIRMED)
@@ -82,9 +88,14 @@ def publish_unfinished(home: Path, runs: Sequence[Path]) -> None:
     _hand_over(home, runs, Outcome(chain, _combine_findings(chain, metric), metric))
 
 
-def follow_metric(home: Path, source: Any) -> None:
-    """Keep the scores of the delivered model up to date with a metric. By default, it is the one last measured."""
-    record = EvidenceFiles(home).read_metric()
+def update_verdict(home: Path, source: Any) -> None:
+    """Follow an edit of the delivered model or of the metric ``source``, which by default is the last one measured."""
+    files = EvidenceFiles(home)
+    if files.fingerprint != read_json(home / "summary.json").get(FINGERPRINT_KEY):
+        with lock_evidence(home):
+            publish_verdict(home)
+
+    record = files.read_metric()
     source = source or (record and record["source"])
     if source is None:
         return

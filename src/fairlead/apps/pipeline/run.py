@@ -236,15 +236,15 @@ class _Execution:
                 self._follow_changed_data()  # The decision reads the data again.
                 log(describe_decision(settle_stage(stage)))
             if stage.verb == "result":
-                self._follow_metric()
+                self._update_verdict()
 
-    def _follow_metric(self) -> None:
+    def _update_verdict(self) -> None:
         """The metric is not part of what makes a stage up to date, because it changes no model."""
-        from fairlead.apps.pipeline.result import follow_metric
+        from fairlead.apps.pipeline.result import update_verdict
 
         delivered = read_json(self.home.summary)["model_stage"]
         resolved = next(task.resolved for task in self.tasks if task.stage.name == delivered)
-        follow_metric(self.home.path, resolved.recipe.train.metric if resolved else None)
+        update_verdict(self.home.path, resolved.recipe.train.metric if resolved else None)
 
     def _follow_changed_data(self) -> None:
         self.data.follow_changes([each for each in self.pipeline.stages if each.name in self.markers])

@@ -60,7 +60,7 @@ def join_records(first: MetricRecord | None, last: MetricRecord | None) -> Metri
     for pair in last["pairs"]:
         if (start := starts.get((pair["prompt_hash"], pair["decoding"]))) is not None:
             pairs.append({**pair, "before": start["before"], "score_before": start["score_before"]})
-    return {**last, "pairs": pairs}
+    return {**last, "pairs": pairs} if pairs else None
 
 
 def is_pass_or_fail(record: MetricRecord) -> bool:

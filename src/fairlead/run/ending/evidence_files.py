@@ -153,9 +153,12 @@ def upgrade_evidence(folder: Path) -> None:
     if FINGERPRINT_KEY in summary or not has_ended or not directory.model.is_dir():
         return
 
-    files = EvidenceFiles(folder)
-    verdict = Verdict.from_summary(summary)
-    files.write_findings(Findings.recover(verdict))
+    # The verdict of a pipeline is on the model of the stage that it names, even if Ctrl-C has replaced its own copy.
+    judged = RunDirectory(folder / summary.get("model_stage", "")).model
+    if summary.get("repaired") or not judged.is_dir():
+        judged = directory.model
+    files = EvidenceFiles(folder, fingerprint_folder(judged))
+    files.write_findings(Findings.recover(Verdict.from_summary(summary)))
     if (record := user_metric.read_record(folder)) is not None:
         files.write_metric(upgrade_metric_record(record, summary))
 
@@ -163,7 +166,7 @@ def upgrade_evidence(folder: Path) -> None:
     if former_ballot.is_file():
         name = former_ballot.relative_to(folder).as_posix()
         directory.write_json(name, upgrade_ballot(directory.read_json(name), summary))
-        move(former_ballot, folder / files.ballot_name)
+        move(former_ballot, folder / EvidenceFiles(folder).ballot_name)
 
     # The summary comes last, so that an interrupted conversion is repeated.
     directory.write_json("summary.json", summary | {FINGERPRINT_KEY: files.fingerprint})

@@ -96,7 +96,8 @@ class Ending:
 
             if saved.candidate != Candidate(stage.step()):  # A Python caller receives the model in memory.
                 self._candidates.load(saved.candidate)
-            judgement = save_judgement(self._directory, model) if stage.ranks.is_main_process else {}
+            with stage.ranks.allow_delays():  # The fingerprint reads all of the saved weights.
+                judgement = save_judgement(self._directory, model) if stage.ranks.is_main_process else {}
         return stage.ranks.broadcast(lambda: judgement)
 
     def _add_commands(self, sections: Verdict) -> None:
