@@ -113,10 +113,10 @@ def test_a_complete_generation_config_is_merged_unchanged(base, tmp_path):
 @pytest.mark.parametrize(
     ("config", "expected"),
     [
-        ({"temperature": 0.6, "top_p": 0.8}, GenerationSettings(0.0, top_p=0.8)),
+        ({"do_sample": False, "temperature": 0.6, "top_p": 0.8}, GenerationSettings(0.0, top_p=0.8)),
         ({"do_sample": True, "top_k": -1, "top_p": None}, GenerationSettings(1.0)),
         ({"do_sample": True, "temperature": 0.6, "min_p": 0.1}, GenerationSettings(0.6, min_p=0.1)),
-        ({"num_beams": 4, "typical_p": 1.0, "suppress_tokens": []}, GenerationSettings(unsupported=("num_beams=4",))),
+        ({"num_beams": 1, "temperature": 1.0, "suppress_tokens": []}, GenerationSettings()),
     ],
 )
 def test_a_generation_config_is_read_as_transformers_reads_it(config, expected):

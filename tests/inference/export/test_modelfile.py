@@ -31,7 +31,7 @@ def export_settings(tmp_path, **generation):
 
 
 def test_a_greedy_model_stays_greedy_and_gets_no_penalty(tmp_path):
-    parameters, sampling, result = export_settings(tmp_path, temperature=0.6)  # It has no effect without do_sample.
+    parameters, sampling, result = export_settings(tmp_path, do_sample=False, temperature=0.6)
     neutral = {"top_k": "0", "top_p": "1.0", "min_p": "0.0", "repeat_penalty": "1.0"}
     assert parameters == {"stop": '"<|end|>"', "temperature": "0.0", **neutral}
     assert sampling == {"temp": 0, "top_k": 0, "top_p": 1, "min_p": 0, "penalty_repeat": 1}
@@ -49,7 +49,12 @@ def test_sampling_settings_are_exported_and_read_back_from_the_file(tmp_path):
 
 def test_settings_that_only_transformers_applies_are_reported(tmp_path):
     *_, result = export_settings(tmp_path, no_repeat_ngram_size=3, num_beams=1)
-    assert "\n  llama.cpp and Ollama do not apply the model's no_repeat_ngram_size=3\n" in describe(result)
+    assert "\n  the generation config's no_repeat_ngram_size=3 is not applied outside" in describe(result)
+
+
+def test_a_temperature_without_do_sample_is_exported_and_reported(tmp_path):
+    parameters, _, result = export_settings(tmp_path, temperature=0.15)
+    assert parameters["temperature"] == "0.15" and "transformers ignores it without do_sample" in describe(result)
 
 
 def test_the_date_is_read_from_ollamas_clock_and_other_numbers_stay():

@@ -74,8 +74,8 @@ def chat(
     with ExitStack() as stack:
         for speaker in speakers:
             stack.enter_context(speaker.ready())
-            if unsupported := speaker.generation.unsupported:
-                _print_status(f"{speaker.name}: chat does not apply {', '.join(unsupported)}")
+            for difference in speaker.generation.differences:
+                _print_status(f"{speaker.name}: {difference}")
         score = load_scorer(reward, speakers[0], torch_device) if reward else None
         conversation = _Conversation(speakers, score, sampling, system)
         if sys.stdin.isatty():

@@ -124,11 +124,9 @@ def _check_request(path: str, to: str, kind: str) -> None:
 
 def _list_changes(model: SavedModel, verification: Mapping[str, Any] | None) -> list[str]:
     """Return a line for each way in which the GGUF file responds differently from the model."""
-    changes = list(filter(None, [model.compare_templates()]))
+    changes = list(filter(None, [model.compare_templates(), *model.generation.differences]))
     if is_multimodal(model.config):
         changes.append("the file has only the text model, so it cannot read images")
-    if unsupported := model.generation.unsupported:
-        changes.append(f"llama.cpp and Ollama do not apply the model's {', '.join(unsupported)}")
     if verification and verification.get("keeps_tools") is False:
         changes.append("llama.cpp renders tools or their calls differently from the chat template")
 

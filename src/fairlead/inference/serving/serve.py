@@ -79,8 +79,8 @@ def serve(
         messages.warn("warning: other machines can reach this server, and plain HTTP sends the API key unencrypted")
     if generation.is_greedy:
         messages.log("  as the model's generation config says, replies are greedy unless a request sets a temperature")
-    if generation.unsupported:
-        messages.warn(f"warning: the server does not apply the model's {', '.join(generation.unsupported)}")
+    for difference in generation.differences:
+        messages.warn(f"warning: {difference}")
 
     if engine == "vllm":
         _run_vllm(open_saved_model(get_merged_folder(path)), name, host, port, rules, options)

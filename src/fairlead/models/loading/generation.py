@@ -48,8 +48,8 @@ class GenerationSettings:
     min_p: float = 0.0
     repetition_penalty: float = 1.0
     max_new_tokens: int | None = None
-    unsupported: tuple[str, ...] = ()
-    """The model's settings that only transformers applies, as NAME=VALUE."""
+    differences: tuple[str, ...] = ()
+    """A line for each way in which these settings differ from what transformers does with the generation config."""
 
     @classmethod
     def from_config(cls, config: Mapping[str, Any], model: str) -> Self:
@@ -63,14 +63,23 @@ class GenerationSettings:
                     hint="correct it in generation_config.json",
                 )
 
-        unsupported = tuple(
-            f"{name}={config[name]}"
-            for name, neutral in TRANSFORMERS_ONLY.items()
-            if config.get(name) not in (None, neutral, [])
-        )
-        settings = cls(1.0, max_new_tokens=config.get("max_new_tokens"), unsupported=unsupported).override(config)
-        # transformers ignores the temperature without `do_sample`.
-        return settings if config.get("do_sample") else replace(settings, temperature=0.0)
+        differences = list[str]()
+        unused = [name for name, neutral in TRANSFORMERS_ONLY.items() if config.get(name) not in (None, neutral, [])]
+        if unused:
+            values = ", ".join(f"{name}={config[name]}" for name in unused)
+            differences.append(f"the generation config's {values} is not applied outside transformers")
+
+        # Whoever sets a temperature wants sampling, and gets it from vLLM.
+        implies_sampling = config.get("do_sample") is None and config.get("temperature") not in (None, 0, 1)
+        if implies_sampling:
+            differences.append(
+                f"the generation config's temperature={config['temperature']} is applied, although transformers "
+                "ignores it without do_sample"
+            )
+
+        settings = cls(1.0, max_new_tokens=config.get("max_new_tokens"), differences=tuple(differences))
+        settings = settings.override(config)
+        return settings if config.get("do_sample") or implies_sampling else replace(settings, temperature=0.0)
 
     def override(self, given: Mapping[str, Any]) -> Self:
         """Return these settings with the values of a request. Other keys of ``given`` are ignored."""
