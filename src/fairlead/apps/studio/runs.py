@@ -34,6 +34,7 @@ from fairlead.results.report.run_files import read_json, read_recipe
 from fairlead.results.report.samples import extract_prompts
 from fairlead.results.report.stages import describe_source, describe_stages, find_previous_stage
 from fairlead.results.tracking import RunDirectory
+from fairlead.results.tracking.run_directory import REPLACED
 from fairlead.results.tracking.upgrade import upgrade_metrics
 from fairlead.utils.sanitize import escape_control_characters
 
@@ -55,8 +56,6 @@ MAX_POINTS = 500
 """The approximate number of points per curve. Longer runs are subsampled at regular intervals."""
 TAIL_BYTES = 1 << 17
 """The number of bytes that are read from the end of a file that grows during training."""
-REPLACED = "_replaced"
-"""The folder in which a run keeps the models that it has set aside."""
 
 
 def list_runs(folder: Path) -> list[dict[str, Any]]:
@@ -109,8 +108,7 @@ def summarise_pipeline(folder: Path) -> Row:
     elif "model_stage" in summary and "stages" not in summary:  # It was killed before its last stages.
         status = "stopped"
 
-    has_model = status != "running" and RunDirectory(folder).model.is_dir()
-    stages = _list_stages(folder, status, summary if status != "running" else {})
+    stages = _list_stages(folder, status, summary)
     planned = [stage for stage in stages if stage["status"] != "omitted"]
     runs = [stage["run"] for stage in planned if stage["run"]]
     entry = build_entry(
@@ -128,6 +126,7 @@ def summarise_pipeline(folder: Path) -> Row:
         opens=runs[-1]["name"] if runs else None,
     )
     if status != "finished":  # The verdict on one stage is none on the run.
+        has_model = status != "running" and RunDirectory(folder).model.is_dir()
         own = summarise_run(folder, folder.parent) if has_model else {}
         return entry | {key: own.get(key) for key in ("model", "source")}
 
