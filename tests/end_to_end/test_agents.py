@@ -228,7 +228,7 @@ def test_the_guides_agent_learns_to_call_its_tool_and_every_view_shows_its_episo
     assert episode in read_rows(run / "samples.jsonl")[-1]["response"]
     assert any(episode in row["response"] for row in read_responses(run, "rollouts")["rows"])
 
-    run_command("evaluate", run, "--agent", agent, "--max-new-tokens", 48, "--reference", "none")
+    run_command("evaluate", run, "--reference", "none")
     assert any('"role": "tool"' in path.read_text() for path in run.glob("evaluation/*.jsonl"))
     rows = [{"item": "nuts", "stock": {"nuts": 2}}]
     (row,) = fairlead.generate(run, rows, agent=agent, top_k=1, max_new_tokens=48)

@@ -107,12 +107,14 @@ def test_the_model_and_its_start_are_asked_as_in_training(runs, asked, command):
     assert asked == EXPECTED * (1 if command == "generate" else 2)
 
 
+@pytest.mark.slow
 def test_a_vote_asks_as_in_training(runs, asked):
     file = str(write_jsonl_rows(runs.folder / "new.jsonl", NEW))
     sample_pairs(runs.birds, PairSettings(prompts=file), (), "cpu")
     assert sorted(asked) == sorted(EXPECTED * 2)
 
 
+@pytest.mark.sample("evaluate")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_settings_override_those_of_the_run(runs, asked, command):
     settings = {
@@ -208,6 +210,7 @@ def test_responses_to_which_the_metric_does_not_apply_are_left_out(runs):
     assert (result["mean"], result["n"]) == (0, 2)
 
 
+@pytest.mark.slow
 def test_a_merged_model_is_asked_like_its_run_but_imports_only_what_is_passed(runs, asked, tmp_path):
     fairlead.merge(runs.birds, out=tmp_path / "merged")
     assert "is_right" not in fairlead.evaluate("merged", prompts=NEW)["merged"] and not CALLS
@@ -230,12 +233,14 @@ def test_pairs_and_demonstrations_can_be_tables_or_iterators(runs):
     assert [metrics[name]["n"] for name in ("length", "perplexity", "rewards/accuracies")] == [2, 4, 1]
 
 
+@pytest.mark.slow
 def test_saved_responses_are_not_reused_for_another_system_prompt(runs, asked):
     for system in ("Sing.", "Hum.", "Hum."):
         fairlead.compare([runs.birds, runs.other], NEW[:1], {"data.system_prompt": system})
     assert ["Hum." in text for text in asked] == [False, False, True, True]
 
 
+@pytest.mark.slow
 def test_another_judge_at_the_same_url_is_asked_again(runs, tmp_path):
     save_scripted_model(tmp_path / "crow", {START: {"Crow": 1}})
     with serve_mock_judge(lambda text: "A" if extract_responses(text)[0] == favourite else "B") as (url, _):
@@ -274,6 +279,7 @@ def test_the_length_limit_is_that_of_the_run(tmp_path, monkeypatch, capsys, algo
     assert capsys.readouterr().err.count("responses of base did not end within 8 new tokens") == 1
 
 
+@pytest.mark.slow
 def test_a_limit_that_grew_in_training_applies_to_the_run_and_its_best_model(runs, tmp_path):
     run = shutil.copytree(runs.other, tmp_path / "grown")
     shutil.copytree(runs.other, run / "best")
@@ -283,6 +289,7 @@ def test_a_limit_that_grew_in_training_applies_to_the_run_and_its_best_model(run
     assert open_model(run).prompting.max_new_tokens == 700
 
 
+@pytest.mark.slow
 def test_the_best_model_of_a_run_is_asked_like_the_run(runs, asked, tmp_path):
     run = shutil.copytree(runs.birds, tmp_path / "birds")
     best = shutil.copytree(runs.birds, run / "best")
@@ -314,3 +321,14 @@ def test_the_tools_of_a_run_are_used_unless_they_are_turned_off(runs, asked):
         fairlead.compare(run, rows, settings, reward=watch)
         assert seen == [expected] * 4
         assert ("Look a bird up" in json.dumps(fairlead.generate(run, rows, settings))) == expected
+
+
+@pytest.mark.slow
+def test_the_start_gets_the_template_of_the_run_and_rows_get_its_format_if_they_have_it(runs, asked):
+    rows = [{"task": {"text": f"Bird {n}?"}, "Good": "Wren", "Bad": "Crow"} for n in range(2)]
+    columns = {"prompt": "task.text", "chosen": "Good", "rejected": "Bad"}
+    settings = {"data.columns": columns, "data.template": "hh", "data.format": "preference"}
+    run = train(runs.folder, "named", "dpo", rows, **settings)
+    for new in (rows[:1], [{"task": {"text": "Bird 0?"}}], [{"prompt": "Bird 0?"}]):
+        fairlead.evaluate(run, prompts=new, reference="beginning")
+    assert [text.strip() for text in asked] == ["Human: Bird 0?\n\nAssistant:"] * 6
