@@ -48,11 +48,12 @@ def hide_credentials(text: str, credentials: Iterable[str]) -> str:
 
 
 def _is_headers(key: object, value: object) -> bool:
-    return key == "headers" and isinstance(value, Mapping)
+    return str(key).rpartition(".")[2] == "headers" and isinstance(value, Mapping)
 
 
 def _is_secret(key: object, value: object) -> bool:
-    return isinstance(value, str) and _SECRET_NAME.fullmatch(str(key)) is not None
+    *sections, name = str(key).split(".")  # On the command line, a key has its sections in front.
+    return isinstance(value, str) and ("headers" in sections or _SECRET_NAME.fullmatch(name) is not None)
 
 
 def _iter_credentials(settings: Any) -> Iterator[str]:

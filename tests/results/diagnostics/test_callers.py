@@ -56,6 +56,21 @@ def test_another_reward_drops_the_settings_of_the_stages_that_it_replaces():
     assert read_suggestion(write_run(home / "ppo"), {"ppo.reward": "rule:length"}) == SETTINGS | changes
 
 
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"train.judge": {"judge": "http://127.0.0.1/v1", "api_key": "very-secret-value"}},
+        {"reward.headers.Authorization": "Bearer very-secret-value"},
+        {"reward.api_key": "very-secret-value"},
+        {"reward": "http://me:very-secret-value@127.0.0.1/score"},
+    ],
+)
+def test_credentials_are_not_repeated(settings):
+    home = write_alignment(Path("runs/align"), settings=settings)
+    suggestion = suggest_retry(read_run(home), {"train.steps": 9})
+    assert suggestion == "repeat your command, and add run.name=align-2 sft.train.steps=9"
+
+
 def test_a_function_of_a_notebook_needs_the_call():
     home = write_alignment(Path("runs/align"), settings={"reward": "__main__:score"})
     assert suggest_retry(read_run(home), {"train.steps": 9}) == (

@@ -9,11 +9,12 @@ from dataclasses import replace
 from typing import Any, cast
 
 from fairlead.config.interventions import InterventionList
-from fairlead.results.diagnostics.callers import Caller, Command, format_fix
+from fairlead.results.diagnostics.callers import Caller, Command, format_fix, format_settings
 from fairlead.results.diagnostics.responses import Response
 from fairlead.results.diagnostics.runs import Run, as_list, as_mapping
 from fairlead.results.tracking.run_directory import IN_MEMORY
 from fairlead.utils import system
+from fairlead.utils.credentials import find_credentials
 
 Fix = dict[str, Any]
 MIN_FINISHED_SHARE = 0.5
@@ -163,6 +164,9 @@ def suggest_retry(run: Run, changes: Fix) -> str:
     if needs_python(run.manifest, command):
         function = "run_pipeline" if command.verb == "pipeline" else command.verb
         return f"repeat the call of fairlead.{function}, and add {command.changes} to its settings"
+    # A verdict is printed and shared, so it must not repeat a key or a password.
+    if find_credentials(command.kept):
+        return f"repeat your command, and add {format_settings(command.changes)}"
     return system.join_command(["fairlead", *command.list_arguments()])
 
 

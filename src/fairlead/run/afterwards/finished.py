@@ -117,7 +117,6 @@ class FinishedRun:
     def add_measurement(self, judged: JudgedModel) -> None:
         """Store new evidence on the saved weights, and publish their verdict."""
         stage = self.stage
-        judged.findings.sections.salvage = describe_follow_up("salvage", RunDirectory(stage.folder))
         if stage.ranks.is_main_process:
             add_measurement(stage.folder, self.evidence.fingerprint, judged.findings, judged.responses, judged.metric)
 

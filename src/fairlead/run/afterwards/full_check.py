@@ -24,6 +24,7 @@ from fairlead.run.afterwards.revision import add_measurement
 from fairlead.run.arguments import AgentFunction, EnvironmentFactory, read_settings
 from fairlead.run.ending.evidence_files import FINGERPRINT_KEY, EvidenceFiles, has_same_start, upgrade_evidence
 from fairlead.run.ending.metric import is_outdated
+from fairlead.run.inputs.command import describe_follow_up
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.loading.manifest import fingerprint_inputs, require_objects, require_same_inputs
 from fairlead.run.monitoring.response_check import ResponseCheck
@@ -79,7 +80,9 @@ def check(
         stage = finished.stage
         full_check = ResponseCheck(stage, finished.candidates.use, is_full=True, saved={finished.saved: stage.folder})
         _, verdicts = finished.compare([], full_check)
-        finished.add_measurement(verdicts.judge_saved(best=None))
+        judged = verdicts.judge_saved(best=None)
+        judged.findings.sections.salvage = describe_follow_up("salvage", RunDirectory(stage.folder))
+        finished.add_measurement(judged)
         return stage.ranks.broadcast(lambda: read_verdict(folder).as_dict())
 
 

@@ -81,6 +81,7 @@ def _share_with_pipeline(stage: Run, home: Run, fingerprint: str) -> None:
         # The pipeline compares the model with another start, so its figures stay. Damage is in the model itself.
         earlier.take_damage(later)
         earlier.sections.kept = later.sections.kept
+        earlier.sections.salvage = later.sections.salvage
         earlier.alternative = later.alternative
         target.write_findings(earlier)
         return
