@@ -15,7 +15,7 @@ from transformers import AutoConfig, PreTrainedTokenizerFast
 
 import fairlead
 from fairlead.errors import ModelError
-from fairlead.inference.export import describe, export, gguf_file
+from fairlead.inference.export import export, gguf_file
 from fairlead.inference.export.families import FAMILIES, build_metadata
 from fairlead.inference.export.gguf_file import write_gguf
 from fairlead.inference.export.llama_cpp import is_installed, run_server
@@ -83,8 +83,8 @@ def test_llama_cpp_matches_qwen3_5(kind: str, options: dict[str, Any], tmp_path:
     result = export(save_qwen3_5(tmp_path / "model", **options), type=kind, out=tmp_path / "out")
     verification = result["files"][Path(result["file"]).name]["verification"]
     assert verification["same_tokens"] >= 0.9 * verification["tokens"] > 50
-    assert verification["largest"] < (0.3 if kind == "q8_0" else 0.02)
-    assert ("the file has only the text model" in describe(result)) == ("has_vision" in options)
+    assert verification["largest"] < (verification["bound"] if kind == "q8_0" else 0.02)
+    assert ("the file has only the text model" in str(result["changes"])) == ("has_vision" in options)
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from tests.inference.export.examples import DATED, LOOP, SYSTEM_LAST, XML_CALLS,
 from tests.scripted import PLAIN, add_calls, build_tokenizer
 
 from fairlead.errors import ModelError
-from fairlead.inference.export import describe, export
+from fairlead.inference.export import export
 from fairlead.inference.export.go_template import translate_template
 from fairlead.models.loading.saved_model import open_saved_model
 
@@ -47,14 +47,25 @@ def test_sampling_settings_are_exported_and_read_back_from_the_file(tmp_path):
     assert open_saved_model(result["file"]).generation == open_saved_model(tmp_path / "model").generation
 
 
-def test_settings_that_only_transformers_applies_are_reported(tmp_path):
+def test_settings_that_only_transformers_applies_are_reported(tmp_path, capsys):
     *_, result = export_settings(tmp_path, no_repeat_ngram_size=3, num_beams=1)
-    assert "\n  the generation config's no_repeat_ngram_size=3 is not applied outside" in describe(result)
+    (line,) = result["changes"]
+    assert line == "the generation config's no_repeat_ngram_size=3 is not applied outside transformers"
+    assert f"warning: {line}\n" in capsys.readouterr().err
+
+
+def test_files_from_before_a_correction_are_reported(tmp_path, capsys):
+    export_settings(tmp_path)
+    export(tmp_path / "model", "gguf", type="f32", out=tmp_path / "out")
+    assert "earlier template" not in capsys.readouterr().err
+    (tmp_path / "model/chat_template.jinja").write_text("Be brief. " + PLAIN)
+    export(tmp_path / "model", "gguf", type="f32", out=tmp_path / "out")
+    assert "model-F16.gguf, Modelfile in" in capsys.readouterr().err
 
 
 def test_a_temperature_without_do_sample_is_exported_and_reported(tmp_path):
     parameters, _, result = export_settings(tmp_path, temperature=0.15)
-    assert parameters["temperature"] == "0.15" and "transformers ignores it without do_sample" in describe(result)
+    assert parameters["temperature"] == "0.15" and "transformers ignores it without do_sample" in result["changes"][0]
 
 
 def test_the_date_is_read_from_ollamas_clock_and_other_numbers_stay():

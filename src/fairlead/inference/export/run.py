@@ -80,6 +80,10 @@ def export(
 
     changes = _list_changes(merged, manifest["files"][file.name]["verification"])
     manifest["changes"] = [*changes, *(modelfile.changes if modelfile else ())]
+    manifest |= {"modelfile_fingerprint": fingerprint} if modelfile else {}
+    for line in (*manifest["changes"], *_find_outdated(out, manifest, fingerprint)):
+        messages.warn(f"warning: {line}")
+
     _write_text(out / MANIFEST, json.dumps(manifest, indent=2) + "\n")
     if modelfile is not None:
         _write_text(out / "Modelfile", modelfile.text)
@@ -96,7 +100,6 @@ def describe(result: Mapping[str, Any]) -> str:
             f"  compared in llama.cpp: {check['same_tokens']} of {check['tokens']} greedy tokens match the model's",
             f"  log-probabilities differ by {check['mean']:.2g} on average and {check['largest']:.2g} at most",
         ]
-    lines += [f"  {change}" for change in result["changes"]]
     if (Path(result["folder"]) / "Modelfile").is_file():
         tag = file.stem.rpartition("-")[0].lower()
         lines.append(f"  ollama create {tag} -f {Path(result['folder']) / 'Modelfile'}")
@@ -135,6 +138,14 @@ def _list_changes(model: SavedModel, verification: Mapping[str, Any] | None) -> 
     if tokens := list(filter(None, model.tokenizer.convert_ids_to_tokens(lost))):
         changes.append(f"llama.cpp may not stop at {', '.join(tokens)}; pass that as a stop string")
     return changes
+
+
+def _find_outdated(out: Path, manifest: Mapping[str, Any], fingerprint: str) -> Iterator[str]:
+    """Yield a line that names the folder's other files from before a change to the model, if it has any."""
+    fingerprints = {name: entry.get("fingerprint") for name, entry in manifest["files"].items()}
+    fingerprints["Modelfile"] = manifest.get("modelfile_fingerprint")
+    if names := [name for name, stored in fingerprints.items() if stored != fingerprint and (out / name).is_file()]:
+        yield f"{', '.join(names)} in {out} may have an earlier template or earlier settings; export that again"
 
 
 def _write_weights(model: SavedModel, file: Path, kind: str, *, about: Mapping[str, str]) -> None:

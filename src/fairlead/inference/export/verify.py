@@ -196,7 +196,12 @@ def _generate(server: LlamaCpp, prompt: Sequence[int]) -> Continuation:
     response = Continuation(list(prompt), [], [])
     while len(response.tokens) < RESPONSE_LENGTH:
         ids = response.prompt + response.tokens
-        reply = server.post("/completion", prompt=ids, n_predict=1, n_probs=1, return_tokens=True, **GREEDY)
+        try:
+            reply = server.post("/completion", prompt=ids, n_predict=1, n_probs=1, return_tokens=True, **GREEDY)
+        except WebError as error:
+            if "Failed to parse input" not in error.begin:
+                raise
+            break  # Some releases cannot return a token that ends inside a character.
         if not reply["tokens"]:  # The model has ended its response.
             break
         probabilities = reply.get("completion_probabilities") or [{"logprob": math.nan}]

@@ -167,7 +167,7 @@ def load_base(
             del model
             release_memory()
             model = read(dtype := torch.float32)
-    if is_adapter(saved.origin) and role == "policy":  # transformers has read only the settings of the adapter's base.
+    if is_adapter(saved.origin) and model.can_generate():  # transformers has read only the settings of the base.
         model.generation_config = model.generation_config.from_dict(dict(saved.generation_config))
     place = ShardTarget(device, dtype) if in_shards else None
     base = prepare_model(model, tokenizer, template, device, added=section.add_tokens, seed=seed, place=place)
