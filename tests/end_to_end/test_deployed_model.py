@@ -14,7 +14,7 @@ from transformers import AutoTokenizer, pipeline
 import fairlead
 from fairlead.inference.chat import chat
 from fairlead.inference.chat.session import ChatResponse
-from fairlead.inference.export.ollama import build_go_template
+from fairlead.inference.export.go_template import translate_template
 
 QUESTION = [{"role": "user", "content": "Why?"}]
 QUICK = {"train.steps": 1, "train.check_prompts": 0}
@@ -54,7 +54,7 @@ def test_added_tags_remain_text_and_the_tokens_of_the_template_become_special(tm
 def test_braces_and_quotes_of_a_system_prompt_are_text_in_a_modelfile():
     opening = """{% if messages[0].role != 'system' %}{{ 'Keep {{name}} and \"\"\"\\\\.' }}{% endif %}"""
     tokenizer = build_tokenizer(opening + "{% for m in messages %}[{{ m.content }}]{% endfor %}")
-    assert r'{{ "Keep {{name}} and \x22\x22\x22\\.[" }}{{ .Content }}' in build_go_template(tokenizer)
+    assert r'{{- "Keep {{name}} and \"\"\"\\.[" }}' in translate_template(tokenizer).text
 
 
 @pytest.fixture(scope="module")
