@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from os import PathLike
-from typing import Any, cast
+from typing import Any
 
 from fairlead.algorithms import find
 from fairlead.data.agent_rows import load_agent_rows
@@ -21,7 +21,7 @@ from fairlead.evaluation.responses import EvaluatedRun
 from fairlead.images.locations import use_image_settings
 from fairlead.results.tracking.results import resolve_recipe_path
 from fairlead.run.arguments import as_rows, convert_paths, is_path_list
-from fairlead.run.ending.metric import _add_columns
+from fairlead.run.ending.metric import add_columns
 from fairlead.run.inputs.data import follow_manifest, load_splits, store_images_for
 from fairlead.run.inputs.rendering import restore_rendered_prompts
 from fairlead.run.loading.build import PythonInputs
@@ -137,7 +137,7 @@ def load_held_out(runs: Sequence[EvaluatedRun], *, with_columns: bool = False) -
                     )
                 if not with_columns or players or kind is Text:
                     return HeldOut(run.name, records, bool(players))
-                prompts = _add_columns(cast(Any, replace(run, recipe=recipe)), inputs, records)
+                prompts = add_columns(recipe, inputs, records)
                 return HeldOut(run.name, records, columns={prompt_key(each): each.columns for each in prompts})
     names = ", ".join(run.name for run in runs)
     raise ConfigError(

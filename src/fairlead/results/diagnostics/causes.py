@@ -154,8 +154,5 @@ def suggest_evaluation(run: Run) -> str:
 
 
 def format_agent_option(run: Run) -> str:
-    """`fairlead evaluate` never runs a run's agent unasked, and its rows are no prompts without that agent."""
-    agent = as_mapping(run.recipe.get(run.algorithm)).get("agent")
-    if "agent" in as_mapping(run.manifest.get("inputs")):  # It was passed from Python.
-        agent = "MODULE:FUNCTION"
-    return f" --agent {system.quote(str(agent))}" if agent else ""
+    """`fairlead evaluate` must be told of an agent that was passed from Python. It finds any other in the recipe."""
+    return " --agent MODULE:FUNCTION" if "agent" in as_mapping(run.manifest.get("inputs")) else ""

@@ -15,6 +15,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import open_baseline
 from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_probe_key
 from fairlead.algorithms.shared.preferred import MAX_RECORDS
+from fairlead.config import Recipe
 from fairlead.config.schema import MAX_CHECK_PROMPTS, FilterSection
 from fairlead.data.heldout import hash_prompt, prompt_key
 from fairlead.errors import ConfigError, DataError, TrainingError
@@ -62,7 +63,7 @@ class HeldoutMetric:
 
         self._stage = stage
         self._use_weights = use_weights
-        self._rows = _add_columns(stage, inputs, list(islice(stage.eval_records, MAX_RECORDS)))
+        self._rows = add_columns(stage.recipe, inputs, list(islice(stage.eval_records, MAX_RECORDS)))
         self._reward = open_reward(
             list(map(_shorten_name, sources(source))), stage.renderer, device=stage.models.device
         )
@@ -174,14 +175,14 @@ def _shorten_name(source: Any) -> Any:
     return source.model_copy(update={"name": re.split("[:.]", source.function)[-1]})
 
 
-def _add_columns(stage: RunContext, inputs: PythonInputs, records: Sequence[Any]) -> list[Prompt]:
+def add_columns(recipe: Recipe, inputs: PythonInputs, records: Sequence[Any]) -> list[Prompt]:
     """Return the held-out prompts with the other columns of their rows, which pairs and demonstrations do not keep."""
     prompts = list(map(add_answer, records))
-    if inputs.splits or (isinstance(records[0], Prompt) and stage.recipe.data.read_as is None):
+    if inputs.splits or (isinstance(records[0], Prompt) and recipe.data.read_as is None):
         return prompts
 
     everything = {"read_as": None, "ignore_columns": (), "min_score": None, "filter": FilterSection(), "weights": None}
-    recipe = stage.recipe.model_copy(update={"data": stage.recipe.data.model_copy(update=everything)})
+    recipe = recipe.model_copy(update={"data": recipe.data.model_copy(update=everything)})
     try:
         _, training, heldout, _ = load_splits(recipe, Prompt, inputs)
     except DataError:  # Some layouts of feedback cannot be read as prompts, and have no further columns.
