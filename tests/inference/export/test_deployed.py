@@ -128,6 +128,16 @@ def test_ollama_renders_the_prompts_of_the_chat_template(ollama, name, tmp_path,
 
 
 @needs_ollama
+def test_ollama_accepts_a_conversation_that_begins_or_ends_with_the_assistant(ollama, tmp_path):
+    export(save_exportable_model(tmp_path / "model", LOOP, add_calls(PLAIN)), "ollama", out=tmp_path / "out")
+    ollama.create(tmp_path / "out/Modelfile")
+    prefilled = "<|turn|>user\nText 0.<|end|><|turn|>assistant\nText 1."
+    assert ollama.render(build_conversation("user", "assistant")) == prefilled
+    truncated = "<|turn|>user\n<|end|><|turn|>assistant\nText 0.<|end|><|turn|>user\nText 1.<|end|>"
+    assert ollama.render(build_conversation("assistant", "user")) == f"{truncated}<|turn|>assistant\n"
+
+
+@needs_ollama
 def test_ollama_continues_a_prompt_as_qwen3_5_does_in_transformers(ollama, tmp_path):
     folder = save_qwen3_5(tmp_path / "model", has_vision=True)
     export(folder, "ollama", type="f32", out=tmp_path / "out")
