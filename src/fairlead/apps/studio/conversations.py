@@ -27,7 +27,7 @@ from fairlead.utils.files import atomic_write
 
 TASK = "chat"
 """The labelling task that receives the choices between two responses."""
-DEFAULT_SETTINGS = {"model": "", "other": "", "reward": "", "system": "", "temperature": "0.7", "max_new_tokens": "256"}
+DEFAULT_SETTINGS = {"model": "", "other": "", "reward": "", "system": "", "temperature": "", "max_new_tokens": "256"}
 """The fields of the page's form, as text."""
 
 Exchange = dict[str, Any]
@@ -102,7 +102,7 @@ class Conversations:
                 if not (models := [each for key in ("model", "other") if (each := settings[key].strip())]):
                     raise ConfigError("no model is named", hint="enter the name of a run, a path or a Hub ID")
                 sampling = {
-                    "temperature": float(settings["temperature"] or DEFAULT_SETTINGS["temperature"]),
+                    "temperature": float(settings["temperature"]) if settings["temperature"] else None,
                     "max_new_tokens": int(settings["max_new_tokens"] or DEFAULT_SETTINGS["max_new_tokens"]),
                     "seed": secrets.randbelow(2**30),
                 }

@@ -17,6 +17,7 @@ from fairlead.apps.studio.run_files import find_project
 from fairlead.apps.studio.workspace import Workspace
 from fairlead.errors import ConfigError, FairleadError, RunError
 from fairlead.models.loading.fingerprint import fingerprint_model
+from fairlead.results.report.run_files import read_json
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import system
 
@@ -49,13 +50,15 @@ class Export:
         self._workspace.jobs.start(EXPORT_JOB, self._folder.name, [command], directory=find_project(self._run))
 
     def describe(self) -> dict[str, Any]:
-        """Return the `status`. A finished export has its `path`, its size in `bytes` and the lines of its `usage`."""
+        """Return the `status`. A finished export has its `path`, size in `bytes`, `usage` and `changes`."""
         job = self._workspace.jobs.read(EXPORT_JOB, self._folder.name)
         if job is not None and job.is_running:
             return {"status": "running"}
         if (path := self._find_result()) is not None:
             size = sum(file.stat().st_size for file in _list_files(path))
-            return {"status": "finished", "path": str(path), "bytes": size, "usage": self._write_usage(path)}
+            manifest = read_json(self._folder / ("export.json" if self._format == "gguf" else "merge.json"))
+            details = {"usage": self._write_usage(path), "changes": manifest.get("changes", [])}
+            return {"status": "finished", "path": str(path), "bytes": size, **details}
         if self._format == "gguf" and (obstacle := self._find_gguf_obstacle()):
             return {"status": "impossible", "error": obstacle}
         return {"status": "missing", "error": job and job.error}
@@ -85,15 +88,14 @@ class Export:
         return re.sub(r"(?m)^folder = .*$", lambda _: location, example[1].strip()) if example else ""
 
     def _find_gguf_obstacle(self) -> str | None:
-        from fairlead.inference.export.families import build_metadata
+        from fairlead.inference.export.families import build_metadata, get_exported_config
         from fairlead.models.architecture import is_multimodal
-        from fairlead.models.loading.pretrained import read_config
         from fairlead.models.merge.whole import find_policy
 
         if find_spec("gguf") is None:
             return "it needs a package that is not installed: pip install 'fairlead-align[gguf]'"
         try:
-            config = read_config(str(find_policy(str(self._run)).base))
+            config = get_exported_config(find_policy(str(self._run)).model.config)
             if not is_multimodal(config):  # Merging may reduce a multimodal base to its text model.
                 build_metadata(config)
         except FairleadError as error:

@@ -34,7 +34,7 @@ export async function showChat(view, id, models, signal) {
     field("other", "Compare with (optional)", { list: "policies" }),
     field("reward", "Reward model (optional)", { list: "rewards" }),
     element("div", { class: "fields" },
-      field("temperature", "Temperature", { type: "number", min: 0, max: 2, step: "any" }),
+      field("temperature", "Temperature", { type: "number", min: 0, max: 2, step: "any", placeholder: "The model's own" }),
       field("max_new_tokens", "Max new tokens", { type: "number", min: 1 }),
     ),
     field("system", "System prompt (optional)", { rows: 3 }),

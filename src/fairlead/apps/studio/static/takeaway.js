@@ -11,7 +11,7 @@ export function takeAwaySection(name, heading, signal) {
   const content = element("div", { class: "export" }, note("Looking at the model…"));
   let watching = null;
 
-  function render(format, { status, error, path, bytes, usage }) {
+  function render(format, { status, error, path, bytes, usage, changes }) {
     const { title, about, action } = FORMATS[format];
     const prepare = () => request("/api/run/export", { name, format }).then(async () => (await watching)());
     const states = {
@@ -21,6 +21,7 @@ export function takeAwaySection(name, heading, signal) {
       finished: () => [
         row(linkButton(`Download (${formatNumber(bytes / 1e6)} MB)`, `/api/run/download?${query({ name, format })}`, { class: "button main", download: true })),
         command(usage),
+        changes.map((change) => note(`Note: ${change}.`)),
         note("It is also in ", element("code", {}, path)),
       ],
     };
