@@ -75,13 +75,15 @@ def test_private_never_uploads_to_a_public_repository(hub, folder):
     [
         (None, False, True, True),
         (None, False, False, False),
-        (None, True, False, True),
+        (None, True, False, False),
+        (None, False, None, True),
+        (False, False, None, False),
         (True, False, True, True),
         (True, False, False, True),
         (False, True, False, False),
     ],
 )
-def test_without_the_flag_the_hub_decides_the_visibility(hub, folder, existing, default, flag, expected):
+def test_a_new_repository_is_private_unless_a_public_one_is_asked_for(hub, folder, existing, default, flag, expected):
     hub.private, hub.private_by_default = existing, default
     assert push(folder, "owner/name", private=flag) == f"{hub.url}/owner/name"
     assert (hub.private, hub.uploads) == (expected, [folder])

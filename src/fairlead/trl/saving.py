@@ -71,7 +71,7 @@ def open_hub_repository(trainer: Any, token: str | None = None) -> AbstractConte
     args = trainer.args
     folder = Path(args.output_dir)
     name = trainer.hub_model_id or args.hub_model_id or folder.resolve().name
-    return open_repository(folder, name, private=bool(args.hub_private_repo), token=token or args.hub_token)
+    return open_repository(folder, name, private=args.hub_private_repo, token=token or args.hub_token)
 
 
 def upload_model(trainer: Any, message: str, token: str | None, revision: str | None) -> str:

@@ -246,7 +246,13 @@ def merge(
 def push(
     folder: Annotated[Path, typer.Argument(help="A finished run, or a folder written by merge or export.")],
     repo_id: Annotated[str, typer.Argument(help="The repository on the Hub, as OWNER/NAME.")],
-    private: Annotated[bool, typer.Option("--private", help="Upload only to a private repository.")] = False,
+    private: Annotated[
+        bool | None,
+        typer.Option(
+            "--private/--public",
+            help="Upload only to a private repository. A new one is private anyway, unless you pass --public.",
+        ),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Upload a model to the Hugging Face Hub.

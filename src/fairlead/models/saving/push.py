@@ -23,7 +23,7 @@ def push(
     folder: str | os.PathLike[str],
     repo_id: str,
     *,
-    private: bool = False,
+    private: bool | None = None,
     token: str | None = None,
     revision: str | None = None,
     message: str = "Upload by fairlead",
@@ -33,8 +33,8 @@ def push(
     Args:
         folder: a finished run, or a folder written by `merge` or `export`.
         repo_id: the repository, as owner/name. It is created if it does not exist.
-        private: upload only to a private repository. If False, an existing repository keeps its visibility, and a new
-            one gets its owner's default.
+        private: upload only to a private repository. With False, a new repository is public. By default, a new one is
+            private, and an existing one keeps its visibility.
         token: the Hub token. The default is the one that you logged in with.
         revision: the branch to commit to. The default is the main branch.
         message: the commit message.
@@ -69,7 +69,7 @@ def _announce_system_prompt(path: Path) -> None:
 
 
 @contextmanager
-def open_repository(path: Path, repo_id: str, *, private: bool, token: str | None) -> Iterator[tuple[Any, str]]:
+def open_repository(path: Path, repo_id: str, *, private: bool | None, token: str | None) -> Iterator[tuple[Any, str]]:
     """Create the repository for ``path``, and yield the Hub's client and the full name. Errors are explained."""
     from huggingface_hub import HfApi, get_token
     from huggingface_hub.errors import HfHubHTTPError, HFValidationError, OfflineModeIsEnabled
@@ -78,8 +78,8 @@ def open_repository(path: Path, repo_id: str, *, private: bool, token: str | Non
         raise RunError(f"cannot push {path}: no Hub token was found", hint="run `hf auth login`, or set HF_TOKEN")
     api = HfApi(token=token)
     try:
-        # None keeps an organisation's default visibility. The Hub ignores the argument for an existing repository.
-        repo_id = api.create_repo(repo_id, private=private or None, exist_ok=True).repo_id
+        # The Hub ignores the visibility for an existing repository.
+        repo_id = api.create_repo(repo_id, private=private is not False, exist_ok=True).repo_id
         if private and not api.repo_info(repo_id).private:
             raise ConfigError(
                 f"--private is set, but the repository {repo_id} is public. Nothing was uploaded",
