@@ -101,7 +101,7 @@ def test_a_wrong_gradient_disables_the_kernels_with_one_notice(monkeypatch):
 @pytest.mark.parametrize("has_bfloat16", [False, True])
 def test_medium_precision_rounds_to_bfloat16_only_on_a_processor_that_has_it(is_transposed, has_bfloat16, monkeypatch):
     monkeypatch.setattr(onednn_training, "has_bfloat16", lambda: has_bfloat16)
-    monkeypatch.setattr(torch, "get_float32_matmul_precision", lambda: "medium")  # With AMX, torch would round too.
+    monkeypatch.setattr(onednn_training, "get_matmul_precision", lambda: "medium")  # With AMX, torch would round too.
     weight = torch.randn(48, 20).t() if is_transposed else torch.randn(20, 48)
     inputs = [tensor.requires_grad_() for tensor in (torch.randn(3, 15, 48), weight, torch.randn(20))]
     direction = torch.randn(3, 15, 20)

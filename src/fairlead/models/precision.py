@@ -11,6 +11,7 @@ import torch
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
 from fairlead.ops import onednn_training
+from fairlead.ops.matmul_precision import keep_matmul_precision
 from fairlead.utils import devices
 from fairlead.utils.devices import has_fast_bf16
 
@@ -74,12 +75,9 @@ def choose_matmul_precision(section: ModelSection, width: int, device: torch.dev
 @contextmanager
 def use_matmul_precision(precision: str) -> Iterator[None]:
     """Set torch's float32 matmul precision temporarily."""
-    previous = torch.get_float32_matmul_precision()
-    torch.set_float32_matmul_precision(precision)
-    try:
+    with keep_matmul_precision():
+        torch.set_float32_matmul_precision(precision)
         yield
-    finally:
-        torch.set_float32_matmul_precision(previous)
 
 
 def describe_precision_risks(section: ModelSection, dtype: torch.dtype) -> tuple[str, ...]:

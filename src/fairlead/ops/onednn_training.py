@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from fairlead.ops import onednn
+from fairlead.ops.matmul_precision import get_matmul_precision
 
 MIN_ROWS = onednn.ROW_STEP
 """A smaller input would be mostly padding."""
@@ -62,7 +63,7 @@ def suits(states: Tensor, weight: Tensor) -> bool:
 
 def linear(states: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Return ``states @ weight.T + bias``. ``weight`` [outputs, inputs] may be a transposed view."""
-    is_rounded = torch.get_float32_matmul_precision() == "medium" and has_bfloat16()
+    is_rounded = get_matmul_precision() == "medium" and has_bfloat16()
     return cast(Any, _Linear).apply(states, weight, bias, is_rounded)
 
 

@@ -21,6 +21,7 @@ from fairlead.models.fast.fast_paths import FastPaths, MismatchError
 from fairlead.models.patches import Patch
 from fairlead.models.precision import get_compute_dtype
 from fairlead.ops.masked import select_rows
+from fairlead.ops.matmul_precision import get_matmul_precision
 from fairlead.utils import devices
 
 PATH = "routed_experts"
@@ -184,7 +185,7 @@ def _compare_with_plain(layer: Any) -> None:
         with torch.no_grad():
             return [output.detach(), *gradients, call(inputs), call(tuple(each[:1] for each in inputs))]
 
-    is_rounded = weight.dtype.itemsize < 4 or torch.get_float32_matmul_precision() != "highest"
+    is_rounded = weight.dtype.itemsize < 4 or get_matmul_precision() != "highest"
     expected = Expected.of(compute, is_half=is_rounded)
     with patches.replace_forwards({layer: partial(_forward, layer)}):
         expected.require(compute())

@@ -29,6 +29,7 @@ from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import role_layout, role_notes
 from fairlead.models.roles.role_layout import RoleLayout, ValueTrunk
 from fairlead.models.roles.shards import Shards
+from fairlead.ops.matmul_precision import get_matmul_precision
 from fairlead.types import ReferenceUse
 from fairlead.utils import devices
 
@@ -268,7 +269,7 @@ class RoleNetworks(nn.Module):
         """Whether the outputs are independent of the batch layout, up to fp32 rounding."""
         if self.quantize is not None and not multiplies_in_float32(self.causal):
             return False
-        is_exact = self.backend.autocast is None and torch.get_float32_matmul_precision() == "highest"
+        is_exact = self.backend.autocast is None and get_matmul_precision() == "highest"
         return is_exact and self.causal.dtype in (torch.float32, torch.float64)
 
     def embeddings(self) -> set[nn.Parameter]:

@@ -26,6 +26,7 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, describe_error
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.roles import Models
+from fairlead.ops.matmul_precision import keep_matmul_precision
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.sampling.controls import add_masks
 from fairlead.rollout.sampling.loop import Turns
@@ -354,7 +355,6 @@ def close_engine(models: Models) -> None:
 @contextmanager
 def _preserve_process_state() -> Iterator[None]:
     """Restore the process state that vLLM changes: random generators, threads, CPU affinity and matmul precision."""
-    precision = torch.get_float32_matmul_precision()
     threads = torch.get_num_threads()
     set_threads = torch.set_num_threads
     python_state = random.getstate()
@@ -363,7 +363,7 @@ def _preserve_process_state() -> Iterator[None]:
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
     os.environ.setdefault("VLLM_LOGGING_LEVEL", "ERROR")
     try:
-        with torch.random.fork_rng():
+        with torch.random.fork_rng(), keep_matmul_precision():
             yield
     finally:
         random.setstate(python_state)
@@ -372,7 +372,6 @@ def _preserve_process_state() -> Iterator[None]:
         if allowed is not None:
             os.sched_setaffinity(0, allowed)
         torch.set_num_threads(threads)
-        torch.set_float32_matmul_precision(precision)
 
 
 def choose_max_logprobs(device: torch.device) -> int:

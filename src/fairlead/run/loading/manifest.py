@@ -28,6 +28,7 @@ from fairlead.errors import RunError
 from fairlead.images.processor import SIZE_KEY
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.twin import make_twin
+from fairlead.ops.matmul_precision import get_matmul_precision
 from fairlead.ops.onednn import cpu_name
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.run_directory import IN_MEMORY
@@ -202,7 +203,7 @@ def write_manifest(
                 "processor": devices.get_name(stage.models.device) or cpu_name(),
                 "dtype": str(stage.models.causal.dtype).removeprefix("torch."),
                 "threads": torch.get_num_threads(),
-                "matmul_precision": torch.get_float32_matmul_precision(),
+                "matmul_precision": get_matmul_precision(),
             },
             "inputs": inputs,
             **({"edited": edited} if (edited := list_edits(previous, inputs)) else {}),

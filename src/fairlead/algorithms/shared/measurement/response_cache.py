@@ -26,6 +26,7 @@ from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.ops import onednn
 from fairlead.ops.convert import to_list
+from fairlead.ops.matmul_precision import get_matmul_precision
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.sampling.requests import Job
@@ -119,6 +120,6 @@ def _describe_numerics(models: Models) -> dict[str, Any]:
     return {
         "versions": [__version__, *map(version, ("torch", "transformers", "peft"))],
         "device": devices.get_name(models.device) or (onednn.cpu_name(), torch.get_num_threads()),
-        "precision": (models.multiplies_in, torch.get_float32_matmul_precision(), models.quantize),
+        "precision": (models.multiplies_in, get_matmul_precision(), models.quantize),
         "fallbacks": [name for name, path in models.fast_paths.as_dict().items() if not path["used"]],
     }

@@ -34,6 +34,7 @@ from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.models.roles.shards import is_sharded
 from fairlead.ops import onednn
+from fairlead.ops.matmul_precision import get_matmul_precision
 from fairlead.training.sharded_tensors import gather_whole
 from fairlead.types import Advance, TokenBatch
 from fairlead.utils import devices
@@ -323,7 +324,7 @@ def _describe_numerics(stage: RunContext) -> dict[str, Any]:
     return {
         "version": __version__,
         "onednn": onednn.is_faster(),
-        "matmul_precision": torch.get_float32_matmul_precision(),
+        "matmul_precision": get_matmul_precision(),
         "packed": stage.packed,
         "dtype": model.dtype,
         "device": stage.models.device.type,
