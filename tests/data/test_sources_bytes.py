@@ -149,3 +149,22 @@ def test_text_is_read_lazily(tmp_path: Path) -> None:
     assert next(rows).data == {"text": "word"}
     with pytest.raises(DataError, match="truncated"):
         list(rows)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("cp1256", "ما هو سعر هذا المنتج؟"),
+        ("cp1255", "מה המחיר של המוצר הזה"),
+        ("cp874", "สินค้านี้ราคาเท่าไหร่"),
+        ("cp1257", "Kiek kainuoja šis produktas? Ačiū, dvidešimt eurų už šią prekę."),
+        ("cp1257", "Cik maksā šī prece? Paldies, ļoti ērti un lēti."),
+        ("euc_jp", "この商品の値段はいくらですか。"),
+        ("big5", "這個產品的價格是多少"),
+    ],
+)
+def test_a_code_page_of_any_region_gives_its_text_and_a_note(tmp_path: Path, encoding: str, text: str) -> None:
+    lines = [f"{text} {number}" for number in range(5)]
+    notes = Counter[str]()
+    assert read_texts(write_file(tmp_path / "a.txt", "\n".join(lines).encode(encoding)), notes) == lines
+    assert [note.startswith("files decoded as") for note in notes] == [True]

@@ -5,7 +5,7 @@ from tests.data.formats.reading import read as read
 
 from fairlead.data.filters import detect_record_type
 from fairlead.errors import DataError
-from fairlead.types import Demonstration, Labelled, Ranking
+from fairlead.types import Demonstration, Labelled, Ranking, list_turns
 
 
 def write_chat(*responses):
@@ -70,3 +70,46 @@ def test_more_than_two_completions_are_a_ranking(read):
     completions = [{"score": score, "completion": {"parts": [{"text": str(score)}]}} for score in (0.2, 0.9, 0.5)]
     [record], _ = read([{"contents": [{"parts": [{"text": "Q"}]}], "completions": completions}], Ranking)
     assert (record.responses, record.scores) == (("0.9", "0.5", "0.2"), (0.9, 0.5, 0.2))
+
+
+def test_the_output_items_of_a_chat_become_turns(read):
+    def write_text(kind, text):
+        return {"type": kind, "content": [{"type": "output_text", "text": text}]}
+
+    chat = write_chat(("In Leeds.", None))
+    chat["chat"]["history"]["messages"]["r0"]["output"] = [
+        write_text("reasoning", "Ask."),
+        *({"type": "function_call", "call_id": name, "name": name, "arguments": '{"id": 1}'} for name in "ab"),
+        {"type": "function_call_output", "call_id": "a", "output": [{"type": "input_text", "text": "Leeds"}]},
+        {"type": "function_call_output", "call_id": "b", "output": "York"},
+        {"type": "open_webui:code_interpreter"},
+        write_text("message", "In Leeds."),
+    ]
+    [record], counts = read([chat], Demonstration)
+
+    asking, *results, reply = [*record.prompt, *list_turns(record.response)][1:]
+    assert "Ask." in asking["content"] and [call["function"]["name"] for call in asking["tool_calls"]] == ["a", "b"]
+    assert [(each["name"], each["content"]) for each in results] == [("a", "Leeds"), ("b", "York")]
+    assert reply["content"] == "In Leeds."
+    assert counts.notes["a block of the type open_webui:code_interpreter is removed from a response"] == 1
+
+
+def test_googles_schemas_become_json_schema(read):
+    def write_schema(rename):
+        tags = {"type": rename("array"), "items": {"type": rename("string"), "enum": ["OBJECT"]}}
+        return {"type": rename("object"), "properties": {"type": tags}}
+
+    declarations = [
+        {"name": "first", "parameters": write_schema(str.upper)},
+        {"name": "second", "parametersJsonSchema": write_schema(str)},
+    ]
+    contents = [{"parts": [{"text": "Q"}]}, {"role": "model", "parts": [{"text": "A"}]}]
+    [record], _ = read([{"contents": contents, "tools": [{"functionDeclarations": declarations}]}], Demonstration)
+    assert [tool["function"]["parameters"] for tool in record.tools] == [write_schema(str)] * 2
+
+
+def test_encrypted_reasoning_is_left_out_with_a_note(read):
+    blocks = [{"reasoningContent": {"redactedContent": "c2VjcmV0"}}, {"text": "A"}]
+    turns = [{"role": "user", "content": [{"text": "Q"}]}, {"role": "assistant", "content": blocks}]
+    [record], counts = read([{"messages": turns}], Demonstration)
+    assert (record.response, counts.notes["encrypted reasoning is left out"]) == ("A", 1)

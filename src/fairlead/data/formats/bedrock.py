@@ -71,6 +71,8 @@ def _convert_block(block: Data) -> Data:
     if block.get("json") is not None:
         return {"type": "text", "text": json.dumps(block["json"], ensure_ascii=False)}
     if reasoning := block.get("reasoningContent"):
+        if not reasoning.get("reasoningText") and "redactedContent" in reasoning:
+            return {"type": "redacted_thinking"}
         return {"type": "reasoning", "text": reasoning["reasoningText"]["text"]}
     if image := block.get("image"):
         source: Any = image["source"]

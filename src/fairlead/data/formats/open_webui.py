@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -130,9 +130,55 @@ class _Chat:
     def _convert_message(self, message: Data) -> list[Data]:
         if message.get("sources") or any(file.get("type") != "image" for file in message.get("files") or ()):
             self._notes["an attached or retrieved document is left out"] += 1
+        if message["role"] == "assistant" and (turns := _convert_output(message.get("output") or (), self._notes)):
+            return turns
+
         turn = {name: message[name] for name in ("role", "content", "files", "images", "tool_calls") if name in message}
         has_blocks = turn["role"] == "assistant" and isinstance(turn["content"], str) and _BLOCK.search(turn["content"])
         return _split_blocks(turn["content"], self._notes) if has_blocks else [turn]
+
+
+def _convert_output(items: Sequence[Data], notes: Notes) -> list[Data]:
+    """Convert the items of a response to turns. Its `content` has only the text, without calls and reasoning."""
+    tags = ReasoningFormat()
+    turns: list[dict[str, Any]] = []
+    names: dict[Any, str] = {}
+
+    def find_open_turn() -> dict[str, Any]:
+        if not turns or turns[-1]["role"] != "assistant":
+            turns.append({"role": "assistant", "content": "", "tool_calls": []})
+        return turns[-1]
+
+    for item in items:
+        kind = item.get("type")
+        if kind == "message":
+            find_open_turn()["content"] += _join_texts(item.get("content"), notes)
+        elif kind == "reasoning":
+            if text := _join_texts(item.get("content") or item.get("summary"), notes).strip():
+                find_open_turn()["content"] += tags.opening + text + tags.closing
+        elif kind == "function_call":
+            names[item.get("call_id")] = item["name"]
+            call = {"id": item.get("call_id"), "name": item["name"], "arguments": item.get("arguments")}
+            find_open_turn()["tool_calls"].append(call)
+        elif kind == "function_call_output":
+            origin = {"name": names.get(item.get("call_id")), "tool_call_id": item.get("call_id")}
+            turns.append({"role": "tool", "content": _join_texts(item.get("output"), notes), **origin})
+        else:
+            notes[f"a block of the type {kind} is removed from a response"] += 1
+
+    # Open WebUI opens an empty message after each result. A response cannot end with a result.
+    while turns and (turns[-1]["role"] == "tool" or not (turns[-1]["content"].strip() or turns[-1]["tool_calls"])):
+        turns.pop()
+    return [*turns]
+
+
+def _join_texts(parts: str | Sequence[Data] | None, notes: Notes) -> str:
+    if isinstance(parts, str):
+        return parts
+    for part in parts or ():
+        if part.get("text") is None:
+            notes[f"a block of the type {part.get('type')} is removed from a response"] += 1
+    return "".join(part.get("text") or "" for part in parts or ())
 
 
 def _split_blocks(content: str, notes: Notes) -> list[Data]:

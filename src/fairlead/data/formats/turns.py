@@ -175,7 +175,7 @@ def _parse_message(row: Row, name: str, item: Any, notes: Notes) -> Message:
     elif isinstance(content, str):
         message["content"] = content
     elif isinstance(content, list):
-        calls += _read_parts(place, content, message)
+        calls += _read_parts(place, content, message, notes)
     elif content is not None:
         raise _build_message_error(place, item)
     reasoning = next((fields[key] for key in ("reasoning_content", "reasoning", "thinking") if fields.get(key)), None)
@@ -234,7 +234,7 @@ def _apply_weight(place: str, fields: Data, message: Message, notes: Notes) -> N
         notes["weight 1 ignored on a turn that is not the assistant's"] += 1
 
 
-def _read_parts(place: str, parts: list[Any], message: Message) -> list[dict[str, Any]]:
+def _read_parts(place: str, parts: list[Any], message: Message, notes: Notes) -> list[dict[str, Any]]:
     """Append the text parts of typed content to ``message``, and return the tool calls among the parts."""
     calls: list[dict[str, Any]] = []
     for part in parts:
@@ -248,6 +248,8 @@ def _read_parts(place: str, parts: list[Any], message: Message) -> list[dict[str
         elif kind in ("text", "reasoning", "thinking") and isinstance(value, str):
             key = "content" if kind == "text" else "reasoning_content"
             message[key] = message.get(key, "") + value
+        elif kind == "redacted_thinking":
+            notes["encrypted reasoning is left out"] += 1
         else:
             media = isinstance(kind, str) and kind.removeprefix("input_").split("_")[0] in ("audio", "video")
             raise DataError(

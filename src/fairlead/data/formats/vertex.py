@@ -22,7 +22,8 @@ def convert_vertex(data: Data) -> Data | None:
     if instruction := request.get("system_instruction"):
         fields["system"] = "\n".join(part["text"] for part in instruction["parts"])
     if tools := request.get("tools"):
-        fields["tools"] = [each for tool in as_list(tools) for each in _rename_keys(tool)["function_declarations"]]
+        declarations = [each for tool in as_list(tools) for each in _rename_keys(tool)["function_declarations"]]
+        fields["tools"] = list(map(_convert_declaration, declarations))
 
     turns = [turn for content in contents for turn in _convert_content(content)]
     if not (completions := request.get("completions")):
@@ -34,6 +35,32 @@ def convert_vertex(data: Data) -> Data | None:
 def _rename_keys(fields: Data) -> dict[str, Any]:
     """The API accepts each name in camel case and in snake case."""
     return {to_snake_case(name): value for name, value in fields.items() if value is not None}
+
+
+def _convert_declaration(declaration: Data) -> Data:
+    """Return a tool as an OpenAI client would send it, which has no schema of its result."""
+    fields = _rename_keys(declaration)
+    tool = {name: fields[name] for name in ("name", "description") if name in fields}
+    if "parameters_json_schema" in fields:
+        tool["parameters"] = fields["parameters_json_schema"]
+    elif "parameters" in fields:
+        tool["parameters"] = _convert_schema(fields["parameters"])
+    return tool
+
+
+def _convert_schema(schema: Data) -> dict[str, Any]:
+    """Google writes the types of JSON Schema in capitals. Names, examples and allowed values stay as they are."""
+    converted = {name: value for name, value in schema.items() if value is not None}
+    for name, value in converted.items():
+        if name == "type" and isinstance(value, str):
+            converted[name] = value.lower()
+        elif name in ("properties", "defs", "$defs"):
+            converted[name] = {key: _convert_schema(each) for key, each in value.items() if each is not None}
+        elif name in ("anyOf", "any_of"):
+            converted[name] = list(map(_convert_schema, value))
+        elif name in ("items", "additionalProperties", "additional_properties") and isinstance(value, Mapping):
+            converted[name] = _convert_schema(value)
+    return converted
 
 
 def _convert_content(content: Data) -> Iterator[Data]:

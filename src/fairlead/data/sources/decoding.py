@@ -12,8 +12,6 @@ from itertools import chain
 from fairlead.data.sources.limits import MAX_ROW_BYTES, iter_chunks
 from fairlead.errors import DataError
 
-_CODE_PAGES = ("cp1250", "cp1251", "cp1252", "cp1253", "cp1254", "cp932", "cp949", "gb18030", "big5")
-_ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", *_CODE_PAGES)
 _SAMPLE_LINES = 50
 """chardet sees this many lines that are not ASCII. The others would make every file look English."""
 
@@ -35,9 +33,10 @@ def decode_text(file: io.BufferedReader, name: str, notes: Counter[str]) -> Iter
 
     chunk += file.readline(MAX_ROW_BYTES)
     sample = b"\n".join([each for each in chunk.split(b"\n") if not each.isascii()][:_SAMPLE_LINES])
-    detected = chardet.detect(sample, max_bytes=len(sample), include_encodings=_ENCODINGS, compat_names=False)
+    era = chardet.EncodingEra.MODERN_WEB  # The code pages of DOS and of mainframes only attract short texts.
+    detected = chardet.detect(sample, max_bytes=len(sample), encoding_era=era, prefer_superset=True, compat_names=False)
     encoding = detected["encoding"] or "utf-8"  # chardet names none for text that begins like an image, with "BM".
-    if encoding in _CODE_PAGES:
+    if not encoding.startswith("utf"):
         notes[f"files decoded as {encoding}"] += 1
     yield from _decode(chain([chunk], chunks), encoding, name, line)
 
