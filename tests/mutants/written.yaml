@@ -1164,7 +1164,7 @@
 
 - name: a skipped check is not in the verdict
   file: run/ending/finish.py
-  old: model.verdict.warnings += self._warnings
+  old: sections.warnings += self._warnings
   new: pass
 
 - name: a run that runs dry is not evaluated

@@ -6,6 +6,7 @@ import json
 import shutil
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -206,13 +207,14 @@ class Trainer:
             with saving.open_hub_repository(self) as (_, name):  # A missing token is reported before training.
                 self.hub_model_id = name
 
-        folder, resolved, inputs = self._prepare_run(resume_from_checkpoint)
-        self.accelerator.wait_for_everyone()
-        self.run_path = folder
-        self.result = None
-        folders = CheckpointFolders(self, folder)
-        events = Events(self, folders)
-        self.result = run_stage(resolved, replace(inputs, callbacks=[events]))
+        folder, resolved, inputs, earlier_step = self._prepare_run(resume_from_checkpoint)
+        with nullcontext() if earlier_step is None else rewind(RunDirectory(folder), earlier_step):
+            self.accelerator.wait_for_everyone()
+            self.run_path = folder
+            self.result = None
+            folders = CheckpointFolders(self, folder)
+            events = Events(self, folders)
+            self.result = run_stage(resolved, replace(inputs, callbacks=[events]))
         self.processing_class = self.result.tokenizer
         folders.close()
 
@@ -229,17 +231,18 @@ class Trainer:
             self.push_to_hub()
         return TrainOutput(summary["steps"], metrics["train_loss"], metrics)
 
-    def _prepare_run(self, checkpoint: bool | str | Path | None) -> tuple[Path, ResolvedRecipe, PythonInputs]:
-        """Return a new run, or go back to a step of an earlier one, or reopen a run that has ended."""
+    def _prepare_run(
+        self, checkpoint: bool | str | Path | None
+    ) -> tuple[Path, ResolvedRecipe, PythonInputs, int | None]:
+        """Return a new or an earlier run, and the step to which this process must take it back, if any."""
         folder, step = locate_checkpoint(self.args, checkpoint) if checkpoint else (locate_new_run(self.args), None)
         resolved, inputs = build_job(self, self.sources, folder, find_start(self.model, folder) if checkpoint else None)
         if self.algorithm == "reward" and not inputs.model_sha256:
             # A new head is random, and a checkpoint replaces it.
             inputs = replace(inputs, model_sha256=hash_weights(view_base(inputs).base_model))
         if not checkpoint:
-            return folder, resolved, inputs
+            return folder, resolved, inputs, None
 
-        # Nothing is removed if the settings or the model have changed.
         directory = RunDirectory(folder)
         goes_back = self.is_world_process_zero() and (step is not None or directory.model.is_dir())
         try:
@@ -249,10 +252,11 @@ class Trainer:
         except RunError as error:
             hint = "resume with the original configuration and model, or pass the checkpoint's folder as the model"
             raise RunError(error.message, hint) from error
-        if goes_back:
-            newest = int(list_checkpoints(directory.checkpoints)[-1].name.partition("-")[2])
-            rewind(directory, newest if step is None else step)
-        return folder, resolved, inputs
+
+        if not goes_back:
+            return folder, resolved, inputs, None
+        newest = int(list_checkpoints(directory.checkpoints)[-1].name.partition("-")[2])
+        return folder, resolved, inputs, newest if step is None else step
 
     def _summarize(self, summary: Mapping[str, Any], events: Events) -> dict[str, float]:
         """Log the last entry, which also has the metrics of the steps since the previous one."""
