@@ -7,10 +7,8 @@ A row of tasks.jsonl is {"item": "nuts", "stock": {"bolts": 12, "nuts": 57}}.
 
 from typing import Any
 
-from agents import Agent, AgentsException, OpenAIProvider, RunConfig, Runner, function_tool, set_tracing_disabled
+from agents import Agent, AgentsException, OpenAIProvider, RunConfig, Runner, function_tool
 from openai import AsyncOpenAI
-
-set_tracing_disabled(True)  # The SDK would otherwise send every episode to OpenAI.
 
 
 async def solve(row: dict[str, Any], base_url: str, api_key: str) -> float:

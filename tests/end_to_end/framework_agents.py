@@ -24,7 +24,7 @@ def count(item: Literal["nuts", "bolts"]) -> int:
 async def with_agents_sdk(row, base_url, api_key):
     from agents import Agent, OpenAIProvider, RunConfig, Runner, function_tool
 
-    config = RunConfig(model_provider=OpenAIProvider(base_url=base_url, api_key=api_key), tracing_disabled=True)
+    config = RunConfig(model_provider=OpenAIProvider(base_url=base_url, api_key=api_key))
     clerk = Agent(name="clerk", instructions="Be brief.", tools=[function_tool(count)], output_type=Stock)
     whole = await Runner.run(clerk, f"How many {row['item']}?", max_turns=20, run_config=config)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import os
+import sys
 import traceback
 import weakref
 from collections import Counter
@@ -25,6 +27,7 @@ from fairlead.utils.threads import abandon_workers_at_exit, start_thread
 
 FILES_PER_EPISODE = 8
 """Both ends of an episode's connection are in this process, and its agent may open more."""
+TRACING_VARIABLE = "OPENAI_AGENTS_DISABLE_TRACING"
 REPLACED_OPTIONS: dict[str, object] = {
     "temperature": None,
     "top_p": None,
@@ -57,6 +60,7 @@ class Agent:
         concurrency: int = AGENT_CONCURRENCY,
         host: str = AGENT_HOST,
     ) -> None:
+        _disable_sdk_tracing()
         self._function = load_callable(source, "agent")
         self.name: str = getattr(self._function, "__name__", "agent")
         self._takes_seed = _check_signature(self._function, self.name)
@@ -114,6 +118,21 @@ class Agent:
                     f"the agent asks for {name}={request.options[name]}, but its calls are sampled with the run's own "
                     "settings, because any other distribution would bias the gradient"
                 )
+
+
+def _disable_sdk_tracing() -> None:
+    """Keep the Agents SDK from sending every episode to OpenAI, unless the user has switched its tracing on.
+
+    The variable also reaches an agent's subprocesses, and `set_tracing_disabled(False)` overrides it. It stays set,
+    because an episode that has timed out may outlive its run.
+    """
+    if not os.environ.get(TRACING_VARIABLE):
+        os.environ[TRACING_VARIABLE] = "1"
+
+    # An SDK that has already run, as in a notebook, remembers the variable. It has no public way to read it again.
+    provider = getattr(sys.modules.get("agents.tracing.setup"), "GLOBAL_TRACE_PROVIDER", None)
+    if provider is not None and hasattr(provider, "_env_disabled"):
+        provider._env_disabled = None
 
 
 def _check_signature(function: Callable[..., Any], name: str) -> bool:
