@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import re
 from collections import Counter
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.tiny import build_tiny_tokenizer
 from transformers import BertTokenizer
 
 from fairlead.config import FilterSection
+from fairlead.data import near_duplicates
 from fairlead.data.filters import (
     NUM_PROBE_RECORDS,
     Contamination,
@@ -356,3 +358,36 @@ def test_minhash_finds_what_comparing_all_pairs_finds() -> None:
     expected = {i + len(texts) for i, text in enumerate(texts) if jaccard(text, noisy[i]) >= 0.8}
     assert set(duplicates) <= expected
     assert len(duplicates) >= 0.99 * len(expected) > 50
+
+
+def fill_template(count: int, num_slots: int, num_values: int) -> list[str]:
+    """Return prompts of 40 words, which differ only in some evenly spaced ones."""
+    generator = random.Random(0)
+    slots = {(slot + 1) * 40 // (num_slots + 1) for slot in range(num_slots)}
+    return [
+        " ".join(f"value{generator.randrange(num_values)}" if i in slots else f"word{i}" for i in range(40))
+        for _ in range(count)
+    ]
+
+
+@pytest.mark.parametrize("similarity", [0.3, 0.6, 0.75, 1.0])
+@pytest.mark.parametrize(("num_slots", "num_values"), [(2, 12), (4, 3), (12, 2)])
+def test_near_duplicates_of_one_template_are_those_that_comparing_all_pairs_finds(
+    num_slots: int, num_values: int, similarity: float
+) -> None:
+    texts = fill_template(60, num_slots, num_values)
+    kept: list[int] = []
+    for index, text in enumerate(texts):
+        if all(jaccard(text, texts[other]) < similarity for other in kept):
+            kept.append(index)
+    assert near_duplicates.near_duplicates([[text] for text in texts], similarity) == {*range(60)} - {*kept}
+
+
+@pytest.mark.parametrize(("num_slots", "num_values"), [(1, 10**9), (3, 12)])
+def test_prompts_of_one_template_are_not_all_compared(
+    num_slots: int, num_values: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compare = Mock(wraps=near_duplicates._are_similar)
+    monkeypatch.setattr(near_duplicates, "_are_similar", compare)
+    near_duplicates.near_duplicates([[text] for text in fill_template(1000, num_slots, num_values)], 0.8)
+    assert compare.call_count < 10 * 1000

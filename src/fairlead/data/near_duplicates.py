@@ -4,10 +4,12 @@ estimate.
 
 from __future__ import annotations
 
-import math
+import operator
 import re
-from collections.abc import Sequence
-from typing import Any
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,8 +18,11 @@ SHINGLE_SIZE = 5
 """The number of words per shingle, as for C4 (Lee et al. 2022, "Deduplicating Training Data Makes Language Models
 Better").
 """
-BUCKET_BITS = 22
-"""The number of hash bits that select a shingle's frequency counter."""
+LEAF_SIZE = 8
+"""A node of the index is divided when it has more records than this."""
+MAX_COPIES = 256
+"""The most nodes over which one record is spread, which bounds the memory of the index."""
+_SIGNATURE_BITS = 36
 
 # A word is a run of letters, digits and underscores. Each Han or kana character is a separate word.
 _HAN = r"\u3040-\u30ff\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff"
@@ -40,50 +45,135 @@ def near_duplicates(records: Sequence[Sequence[str]], similarity: float) -> set[
     the same number of texts and the shingles of each pair of texts have a Jaccard similarity of at least
     ``similarity``. Texts with fewer than SHINGLE words must be equal.
 
-    Two sets that are this similar share one of their rarest elements (prefix filtering: Chaudhuri et al. 2006;
-    Bayardo et al. 2007, "Scaling Up All Pairs Similarity Search"). Therefore only records that share such a shingle
-    in every text are compared.
+    Two sets that are this similar share one of their rarest elements (prefix filtering: Bayardo et al. 2007, "Scaling
+    Up All Pairs Similarity Search"). Prompts of one template share many, so `_Node` applies that filter repeatedly.
     """
     if not records:
         return set()
     sets = [[_hash_shingles(text, position) for position, text in enumerate(texts)] for texts in records]
-    frequency = np.zeros(1 << BUCKET_BITS, np.uint32)
-    for text in (text for texts in sets for text in texts):
-        frequency[text >> np.uint64(64 - BUCKET_BITS)] += 1
+    phrase_keys = iter(_find_phrases([text for texts in sets for text in texts]))
 
-    def select_rarest(text: Shingles) -> Shingles:
-        prefix_length = len(text) - math.ceil(similarity * len(text) - 1e-9) + 1
-        return text[np.lexsort((text, frequency[text >> np.uint64(64 - BUCKET_BITS)]))[:prefix_length]]
-
-    rare = [select_rarest(text) for texts in sets for text in texts]
-    sizes = np.array([len(text) for text in rare], np.int64)
-    ends = np.cumsum(sizes)
-    starts = ends - sizes
-    owners = np.repeat(np.repeat(np.arange(len(sets)), [len(texts) for texts in sets]), sizes)
-    shingles = np.concatenate(rare)
-    order = np.argsort(shingles, kind="stable")  # This groups the records of each shingle, in their original order.
-    sorted_owners = owners[order]
-    sorted_position = np.empty_like(order)
-    sorted_position[order] = np.arange(len(order))
-    first = np.searchsorted(shingles[order], shingles)
-    num_earlier = np.add.reduceat(sorted_position - first, starts)
-
+    roots: defaultdict[int, _Node] = defaultdict(_Node)
     duplicates: set[int] = set()
-    next_text = 0
     for index, texts in enumerate(sets):
-        own_texts = slice(next_text, next_text := next_text + len(texts))
-        if not num_earlier[own_texts].all():
+        cursor = _Cursor.start(index, [next(phrase_keys) for _ in texts], similarity)
+        if cursor is None:
             continue
-        fewest = own_texts.start + int(np.argmin(num_earlier[own_texts]))
-        positions = range(starts[fewest], ends[fewest])
-        candidates = np.unique(
-            np.concatenate([sorted_owners[first[position] : sorted_position[position]] for position in positions])
-        )
-        if any(
-            other not in duplicates and _are_similar(texts, sets[other], similarity) for other in candidates.tolist()
-        ):
+        root = roots[len(texts)]
+        if any(_are_similar(texts, sets[other], similarity) for other in root.find_candidates(cursor, set())):
             duplicates.add(index)
+        else:
+            root.add(cursor)
     return duplicates
+
+
+def _find_phrases(texts: Sequence[Shingles]) -> list[NDArray[np.uint64]]:
+    """Replace each shingle by the key of its phrase: all the shingles that occur in exactly the same texts.
+
+    A template is then one phrase, and so is each value that fills it. The high bits of a key count those texts. If two
+    phrases get the same key, that only adds candidates.
+    """
+    sizes = [len(text) for text in texts]
+    _, inverse, counts = np.unique(np.concatenate(texts), return_inverse=True, return_counts=True)
+    signatures = np.zeros(len(counts), np.uint64)
+    labels = np.random.default_rng(0).integers(1 << _SIGNATURE_BITS, size=len(texts), dtype=np.uint64)
+    np.add.at(signatures, inverse, np.repeat(labels, sizes))
+
+    keys = (counts.astype(np.uint64) << np.uint64(_SIGNATURE_BITS)) + signatures % np.uint64(1 << _SIGNATURE_BITS)
+    return np.split(keys[inverse], np.cumsum(sizes)[:-1])
+
+
+class _Phrase(NamedTuple):
+    key: int
+    text: int
+    """The position of its text in the record."""
+    num_shingles: int
+
+
+class _Cursor(NamedTuple):
+    """A position in a record's phrases, rarest first. Each earlier one was either matched or skipped."""
+
+    record: int
+    phrases: Sequence[_Phrase]
+    position: int
+    slack: tuple[float, ...]
+    """For each text, its share of the shingles that may differ, minus the skipped ones.
+
+    A similarity of t allows (1 - t) / (1 + t) of the shingles of both texts to differ, so two slacks must add up to 0.
+    """
+    min_slack: Sequence[float]
+    """A text that skips more than 1 - t of its shingles is not even similar to the rest of itself."""
+    num_copies: int = 1
+
+    @classmethod
+    def start(cls, record: int, texts: Sequence[NDArray[np.uint64]], similarity: float) -> _Cursor | None:
+        """Skip the shingles that no other text has. Return None if they rule out every match."""
+        share = (1 - similarity) / (1 + similarity)
+        shared = [keys[keys >= 2 << _SIGNATURE_BITS] for keys in texts]
+        slack = [share * len(keys) - (len(keys) - len(kept)) + 1e-9 for keys, kept in zip(texts, shared, strict=True)]
+        min_slack = [(share - (1 - similarity)) * len(keys) for keys in texts]
+        if any(map(operator.lt, slack, min_slack)):
+            return None
+
+        counts = (Counter(keys.tolist()) for keys in shared)
+        phrases = sorted(_Phrase(key, text, size) for text, each in enumerate(counts) for key, size in each.items())
+        return cls(record, phrases, 0, tuple(slack), min_slack)
+
+    def advance(self) -> tuple[dict[tuple[int, int], _Cursor], bool]:
+        """Return the cursor after each phrase that could be the next match, and whether there may be no next match."""
+        slack = list(self.slack)
+        following: dict[tuple[int, int], _Cursor] = {}
+        for position in range(self.position, len(self.phrases)):
+            key, text, num_shingles = self.phrases[position]
+            following[key, text] = _Cursor(self.record, self.phrases, position + 1, tuple(slack), self.min_slack)
+            slack[text] -= num_shingles
+            if slack[text] < self.min_slack[text]:
+                return following, False
+        return following, True
+
+    def may_match(self, slack: Sequence[float]) -> bool:
+        return min(map(operator.add, self.slack, slack), default=0) >= 0
+
+
+@dataclass(slots=True)
+class _Node:
+    """The kept records that a record could resemble if the path to this node lists their rarest common phrases."""
+
+    cursors: list[_Cursor] = field(default_factory=list[_Cursor])
+    children: dict[tuple[int, int], _Node] | None = None
+    slack: tuple[float, ...] = ()
+    """The largest slack of any record in or below this node."""
+
+    def find_candidates(self, cursor: _Cursor, seen: set[int]) -> Iterator[int]:
+        if not cursor.may_match(self.slack):
+            return
+        for other in self.cursors:
+            if other.record not in seen and cursor.may_match(other.slack):
+                seen.add(other.record)
+                yield other.record
+
+        if self.children:
+            for phrase, following in cursor.advance()[0].items():
+                if phrase in self.children:
+                    yield from self.children[phrase].find_candidates(following, seen)
+
+    def add(self, cursor: _Cursor) -> None:
+        self.slack = tuple(map(max, self.slack or cursor.slack, cursor.slack))
+        if self.children is None:
+            self.cursors.append(cursor)
+            if len(self.cursors) > LEAF_SIZE:
+                cursors, self.cursors, self.children = self.cursors, [], {}
+                for each in cursors:
+                    self.add(each)
+            return
+
+        following, may_end = cursor.advance()
+        num_copies = cursor.num_copies * len(following)
+        if may_end or num_copies > MAX_COPIES:  # Every search that passes this node then finds it.
+            self.cursors.append(cursor)
+            return
+        for phrase, each in following.items():
+            self.children.setdefault(phrase, _Node()).add(each._replace(num_copies=num_copies))
 
 
 def _hash_shingles(text: str, position: int) -> Shingles:
