@@ -40,21 +40,32 @@ def suggest_mappings(
     ``columns`` and ``ignored`` are the present values of those settings, which the new ones include.
     """
     use = uses[0]
+    choices: dict[str, str] = {}
     if use.doubt == "image":
         choices = {"to show them to the model": "image"}
     elif use.doubt == "rating":
         choices = {"if a higher number is better": "score", "for good and bad": "label", "if 1 is the best": "rank"}
-    else:
+    elif use.doubt == "options":
         choices = {"to append it to the prompt": "context"}
-        if record is Demonstration and use.doubt == "text":
-            choices |= {"if it is a better response": "chosen", "if it is a worse one": "rejected"}
+    elif record is Demonstration:
+        choices = {"if it is a better response": "chosen", "if it is a worse one": "rejected"}
 
-    hints: list[str] = []
-    for case, field in choices.items():
-        entries = ", ".join(f"{key}: {_quote(name)}" for key, name in {**columns, field: use.name}.items())
-        hints.append(f"{case}, set {system.quote(f'data.columns={{{entries}}}')}")
+    hints = [f"{case}, set {_format_mapping({**columns, field: use.name})}" for case, field in choices.items()]
     names = ", ".join(map(_quote, [*ignored, *(each.name for each in uses)]))
-    return "; ".join([*hints, f"to train without, set {system.quote(f'data.ignore_columns=[{names}]')}"])
+    hints.append(f"to train without, set {system.quote(f'data.ignore_columns=[{names}]')}")
+    if use.doubt == "text":
+        # Neither its name nor its values show whether a text was written before the responses, so none is named.
+        hints.append(
+            "a column that was written about the responses, such as a reason, a critique or a solution, would give "
+            f"them away, but facts that came before them can join the prompt with "
+            f"{_format_mapping({**columns, 'context': 'COLUMN'})}"
+        )
+    return "; ".join(hints)
+
+
+def _format_mapping(columns: Mapping[str, str]) -> str:
+    entries = ", ".join(f"{key}: {_quote(name)}" for key, name in columns.items())
+    return system.quote(f"data.columns={{{entries}}}")
 
 
 def _quote(name: str) -> str:
