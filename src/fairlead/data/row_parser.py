@@ -26,6 +26,7 @@ from fairlead.data.formats import (
 from fairlead.data.formats.annotations import flatten_annotations
 from fairlead.data.formats.base import parse_literal
 from fairlead.data.formats.mapped_fields import complete_fields
+from fairlead.data.formats.prompts import select_prompt_fields
 from fairlead.data.formats.scores import convert_thumbs, find_score_column
 from fairlead.data.formats.turns import as_list, as_turns
 from fairlead.data.label_audit import LabelAudit
@@ -145,12 +146,18 @@ def _build_records(
     for index, outcome in enumerate(outcomes):
         if isinstance(outcome, Prompt):
             columns = {**format.columns(row.data), **outcome.columns}
-            original_spellings = {name: columns[plain] for name in names if (plain := to_snake_case(name)) in columns}
-            outcome = replace(outcome, columns=columns | original_spellings, place=row.place)
+            fields = select_prompt_fields(row.data, format.fields[0], outcome.prompt)
+            fields = {name: value for name, value in fields.items() if name not in columns}
+            columns, fields = (_add_original_spellings(each, names) for each in (columns, fields))
+            outcome = replace(outcome, columns=columns, place=row.place, prompt_fields=fields)
         if not isinstance(outcome, Dropped) and any("<" in text or "[" in text for text in iter_record_texts(outcome)):
             outcome = _read_markup(outcome, row.place, notes, ignores_images=ignores_images)
         outcomes[index] = outcome
     return outcomes
+
+
+def _add_original_spellings(columns: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return columns | {name: columns[plain] for name in names if (plain := to_snake_case(name)) in columns}
 
 
 def _read_markup(record: Record, place: str, notes: Notes, *, ignores_images: bool) -> Record | Dropped:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypedDict
 
 import torch
@@ -27,8 +28,8 @@ from fairlead.rollout.episodes.sampler import EpisodeSampler, find_servers
 from fairlead.rollout.filters import ResponseFilter
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.prefetch import prefetch_scores
-from fairlead.rollout.rewards.load import WeightedReward
-from fairlead.rollout.rewards.validate import fill_missing, score_share
+from fairlead.rollout.rewards.load import WeightedReward, call_reward, score_share
+from fairlead.rollout.rewards.validate import fill_missing
 from fairlead.rollout.rows import (
     Row,
     build_prompt_rows,
@@ -203,12 +204,14 @@ class Collector:
             rollouts, reasons = self.screen(rollouts)
         kept_here = any(reason is None for reason in reasons)
         kept_anywhere = any(self.ranks.gather(kept_here))
+        score = partial(call_reward, self.reward, ranks=self.ranks)
         with self._time("scoring"), self.progress("scoring responses"):
             if kept_here or not kept_anywhere:  # If every response was discarded, score_kept raises the error.
-                scores = score_kept(self.reward, rollouts, reasons)
+                scores = score_kept(score, rollouts, reasons)
                 if self.discard_unscored:
                     scores = discard_missing(scores)
             else:
+                score([])  # This rank may have to score the responses of the others.
                 scores = Scores((math.nan,) * len(rollouts))
             scores = fill_missing(scores, rollouts, self.ranks)
         with self._time("measuring"):

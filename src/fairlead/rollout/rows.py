@@ -25,7 +25,7 @@ from fairlead.data.sources import clip, read_rows
 from fairlead.errors import DataError, TrainingError
 from fairlead.images.rows import require_images
 from fairlead.ops.sampling import stream_key
-from fairlead.types import Episode, Prompt, Reward, Rollout, Scores
+from fairlead.types import Episode, Prompt, Rollout, Scores
 
 Row = dict[str, Any]
 
@@ -78,6 +78,7 @@ def build_sample_rows(rollouts: Sequence[Rollout], num_samples: int, renderer: R
         {
             **_build_prompt_fields(rollout.prompt),
             **({"columns": dict(rollout.prompt.columns)} if rollout.prompt.columns else {}),
+            **({"prompt_fields": dict(rollout.prompt.prompt_fields)} if rollout.prompt.prompt_fields else {}),
             **build_text_fields(rollout),
             **build_reasoning_fields(rollout, renderer),
             **build_episode_fields(rollout),
@@ -166,6 +167,7 @@ def rows_to_rollouts(rows: Sequence[Row], renderer: Renderer) -> list[Rollout]:
             row.get("columns") or {},
             tuple(row.get("tools") or ()),
             place=f"sample {number}",
+            prompt_fields=row.get("prompt_fields") or {},
         )
         for number, row in enumerate(rows, start=1)
     ]
@@ -186,7 +188,9 @@ def rows_to_rollouts(rows: Sequence[Row], renderer: Renderer) -> list[Rollout]:
 # --- scores --------------------------------------------------------------------------------------------------------
 
 
-def score_kept(reward: Reward, rollouts: Sequence[Rollout], reasons: Sequence[str | None]) -> Scores:
+def score_kept(
+    reward: Callable[[Sequence[Rollout]], Scores], rollouts: Sequence[Rollout], reasons: Sequence[str | None]
+) -> Scores:
     """Score the responses that were not discarded, and give the others NaN.
 
     Raises TrainingError if all were discarded.

@@ -180,6 +180,8 @@ class Prompt:
     """A good response, if the row has one. Evaluation reports the policy's perplexity on it."""
     place: str = field(default="", compare=False, repr=False)
     """The file and line of the row, for errors about its columns."""
+    prompt_fields: Mapping[str, Any] = field(default_factory=dict[str, Any], compare=False, repr=False)
+    """The row's fields that ``prompt`` was built from, for TRL functions. Empty if it is the field `prompt`."""
 
 
 Record = Text | Demonstration | Preference | Ranking | Labelled | Prompt

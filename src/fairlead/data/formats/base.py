@@ -33,7 +33,7 @@ _MISSING_COMMA = re.compile(r"\}\s*\n\s*\{")
 _METADATA = re.compile(
     r"(?:\w+_)?(?:ids?|index|uuid|url|source|dataset|split|date|time|timestamp|model|models|judge|author|annotator|"
     r"licen[cs]e|category|topic|subject|domain|lang|language|tags?|type|meta|metadata|info|scores?|ratings?|by)"
-    r"|comments?|notes?|unstripped|reasoning|final_answer|columns|column_\d+|unnamed_\d+"
+    r"|comments?|notes?|unstripped|reasoning|final_answer|columns|prompt_fields|column_\d+|unnamed_\d+"
 )
 ALPACA_EXTRAS = ("input", "context", "history")
 PROMPT_EXTRAS = ("system", "system_prompt", "tools")

@@ -8,8 +8,18 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
-from fairlead.data.formats.base import Notes, build_type_error, find_field, is_list_of, read_string
+from fairlead.data.formats.base import (
+    ALPACA_EXTRAS,
+    PROMPT_EXTRAS,
+    Data,
+    Notes,
+    build_type_error,
+    find_field,
+    is_list_of,
+    read_string,
+)
 from fairlead.data.formats.transcripts import read_prompt
 from fairlead.data.formats.turns import (
     as_turns,
@@ -52,6 +62,19 @@ def complete_prompt(record: Record, row: Row, names: str, notes: Notes) -> Recor
         return record
     prompt = assemble_prompt(row, find_field(row.data, names), record.prompt, notes)
     return replace(record, prompt=prompt, tools=read_tools(row))
+
+
+def select_prompt_fields(data: Data, names: str, prompt: Conversation) -> dict[str, Any]:
+    """Return `Prompt.prompt_fields` for a row whose question was read from one of the fields ``names``."""
+    fields = {name: data[name] for name in (*PROMPT_EXTRAS, *ALPACA_EXTRAS) if name in data}
+    source = find_field(data, names)
+    question = data[source]
+    if isinstance(question, str):
+        is_kept = source in PROMPTS.split("|") and (source, question) != ("prompt", prompt)
+    else:  # Only plain messages are kept, because other parts may be images.
+        is_plain = is_list_of(question, dict) and all(isinstance(turn.get("content"), str) for turn in question)
+        is_kept = source == "prompt" and is_plain and tuple(question) != prompt
+    return fields | ({source: question} if is_kept else {})
 
 
 def assemble_prompt(row: Row, source: str, question: Conversation, notes: Notes) -> Conversation:

@@ -14,7 +14,7 @@ from typing import Any
 from fairlead.data.rendering.chat_template import ChatTemplate
 from fairlead.data.sources import clip
 from fairlead.errors import DataError
-from fairlead.types import Message, Record, Response, Text, map_responses
+from fairlead.types import Message, Prompt, Record, Response, Text, map_responses
 
 _SLOT = "\ue000"
 """Stands for the content of a turn, so that the text around it can be cut out."""
@@ -62,6 +62,8 @@ class RenderedPrompts:
                 f"this prompt is already in the chat template, but its turns are unclear: {clip(record.prompt)}",
                 hint="pass the messages without apply_chat_template",
             )
+        if isinstance(record, Prompt):
+            record = replace(record, prompt_fields={"prompt": record.prompt, **record.prompt_fields})
         return map_responses(self._remove_end, replace(record, prompt=tuple(turns)))
 
     def _split(self, text: str) -> Sequence[Message]:

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from fairlead.rollout.episodes.sampler import EpisodeSampler
-from fairlead.types import Prompt, Reward, Rollout, Sampler, Sampling, Scores
+from fairlead.rollout.rewards.load import call_reward
+from fairlead.types import Prompt, Ranks, Reward, Rollout, Sampler, Sampling, Scores
 
 
 def sample_and_score(
@@ -18,14 +19,21 @@ def sample_and_score(
     key: tuple[int | str, ...],
     first_item: int = 0,
     num_samples: int = 1,
+    ranks: Ranks | None = None,
 ) -> tuple[list[Rollout], dict[str, Scores]]:
     """Return the rollouts, and each reward's values for `fill_missing`.
 
     Episodes in environments are sampled and scored one generation batch at a time, and then lose their environments.
+    With ``ranks``, the prompts are this rank's share, and all ranks must call this together.
     """
+    ranks = ranks or Ranks()
     size = len(prompts)
     if isinstance(sampler, EpisodeSampler) and sampler.toolbox.environment_types:
         size = sampler.engine.rows // num_samples
+        ranks = Ranks()  # The ranks may have different numbers of batches.
+    if not prompts:
+        return [], {name: call_reward(reward, [], ranks) for name, reward in rewards.items()}
+
     size = max(1, size)
     rollouts: list[Rollout] = []
     scores = dict.fromkeys(rewards, Scores(()))
@@ -38,7 +46,7 @@ def sample_and_score(
             num_samples=num_samples,
         )
         for name, reward in rewards.items():
-            added = reward(batch)
+            added = call_reward(reward, batch, ranks)
             scores[name] = _join_scores(scores[name], added)
         batch = list(map(_release_environment, batch))
         rollouts += batch

@@ -22,6 +22,7 @@ from fairlead.rollout.rewards.answers import UnreadableAnswer
 from fairlead.rollout.rewards.calls import RewardFunction, TimedOut, Workers, call_all
 from fairlead.rollout.rewards.rules import RULES, bind_rule_arguments, choose_part, get_rule_columns
 from fairlead.rollout.rewards.settings import FunctionSource, ObjectSource, RuleSource
+from fairlead.rollout.rewards.shares import score_across_ranks
 from fairlead.rollout.rewards.signatures import (
     GROUND_TRUTH_COLUMNS,
     SINGLE_ARGUMENTS,
@@ -34,9 +35,10 @@ from fairlead.rollout.rewards.signatures import (
     has_var_keyword,
     read_column,
 )
+from fairlead.rollout.rewards.trl_rows import build_trl_arguments, get_trl_columns
 from fairlead.rollout.rewards.validate import fill_missing, parse_scores, quote_sample, require_one_per_sample
 from fairlead.rollout.rows import get_unstripped_text
-from fairlead.types import Prompt, Rollout, Scores, interleave
+from fairlead.types import Prompt, Ranks, Rollout, Scores, interleave
 from fairlead.utils import messages
 
 MAX_LISTED_ANSWERS = 5
@@ -78,6 +80,7 @@ class RewardInputs:
     episodes: list[Rollout] = field(default_factory=list[Rollout])
     """The rollouts, if they are episodes."""
     answers_without_calls: list[str] = field(default_factory=list[str])
+    records: list[Prompt] = field(default_factory=list[Prompt])
 
     @classmethod
     def of(cls, rollouts: Sequence[Rollout], renderer: Renderer) -> RewardInputs:
@@ -86,8 +89,7 @@ class RewardInputs:
             prompt + renderer.response_text(rollout.prompt, rollout.text)
             for prompt, rollout in zip(prompts, rollouts, strict=True)
         ]
-        names = sorted({name for rollout in rollouts for name in rollout.prompt.columns})
-        columns = {name: [rollout.prompt.columns.get(name) for rollout in rollouts] for name in names}
+        columns = _transpose([rollout.prompt.columns for rollout in rollouts])
         outputs = [rollout.text for rollout in rollouts]
         ids = [rollout.response_ids for rollout in rollouts]
         conversations = [
@@ -99,9 +101,9 @@ class RewardInputs:
         answers = [each.answer for each in parts]
         unstripped = [get_unstripped_text(rollout, renderer) for rollout in rollouts]
         episodes = list(rollouts) if all(rollout.episode for rollout in rollouts) else []
-        return cls(
-            samples, prompts, outputs, ids, conversations, columns, reasonings, replies, unstripped, episodes, answers
-        )
+        records = [rollout.prompt for rollout in rollouts]
+        split = reasonings, replies, unstripped, episodes
+        return cls(samples, prompts, outputs, ids, conversations, columns, *split, answers, records)
 
     def texts(self) -> dict[str, list[Any]]:
         """Return the texts and columns by argument name. Raises TrainingError if a column has a reserved name."""
@@ -131,9 +133,13 @@ class RewardInputs:
         columns = {name: take(values) for name, values in self.columns.items()}
         samples, prompts, outputs, ids, conversations = lists
         split = take(self.reasonings), take(self.final_answers), take(self.unstripped_outputs), take(self.episodes)
-        return RewardInputs(
-            samples, prompts, outputs, ids, conversations, columns, *split, take(self.answers_without_calls)
-        )
+        answers = take(self.answers_without_calls)
+        return RewardInputs(samples, prompts, outputs, ids, conversations, columns, *split, answers, take(self.records))
+
+
+def _transpose(rows: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+    names = sorted({name for row in rows for name in row})
+    return {name: [row.get(name) for row in rows] for name in names}
 
 
 class TextScorer(Protocol):
@@ -163,8 +169,8 @@ class TextReward:
                     hint=f"use a different reward, or map the column to one of yours: columns={{{column}: solution}}",
                 )
 
-    def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
-        return fill_missing(self.score_applicable(rollouts), rollouts)
+    def __call__(self, rollouts: Sequence[Rollout], ranks: Ranks | None = None) -> Scores:
+        return fill_missing(self.score_applicable(rollouts, ranks), rollouts)
 
     @property
     def scorer(self) -> TextScorer:
@@ -173,15 +179,28 @@ class TextReward:
     def build_inputs(self, rollouts: Sequence[Rollout]) -> RewardInputs:
         return RewardInputs.of(rollouts, self._renderer)
 
-    def score_applicable(self, rollouts: Sequence[Rollout]) -> Scores:
-        """Samples to which the function does not apply get 0, and are listed in `Scores.missing`."""
+    def score_applicable(self, rollouts: Sequence[Rollout], ranks: Ranks | None = None) -> Scores:
+        """Samples to which the function does not apply get 0, and are listed in `Scores.missing`.
+
+        With ``ranks``, the rollouts are this rank's share of a batch, and all ranks must call this together.
+        """
+        scorer = self._judge
+        if ranks is None or ranks.size == 1:
+            return self._score(rollouts)
+        if isinstance(scorer, FunctionScorer) and all(ranks.gather(scorer.needs_all_ranks(rollouts))):
+            return score_across_ranks(self._score, rollouts, ranks, scorer.batch_size)
+        return self._score(rollouts)
+
+    def _score(self, rollouts: Sequence[Rollout]) -> Scores:
+        if not rollouts:
+            return Scores(())
         batch = self.build_inputs(rollouts)
         try:
             values = self._judge(batch)
         except FairleadError:
             raise
         except Exception as error:
-            first = f", starting with {quote_sample(batch.outputs[0])}" if rollouts else ""
+            first = f", starting with {quote_sample(batch.outputs[0])}"
             raise TrainingError(
                 f"the reward {self.name} raised {type(error).__name__}: {error} (on {len(rollouts)} samples{first})",
                 hint="fix the function and run the same command to resume",
@@ -210,13 +229,16 @@ class FunctionScorer:
         parameters = get_parameters(function)
         self._convention = find_convention(function)
         self._reads_images = bool({"image", "images"} & {*(parameters or ())})
+        takes_all_of_trl = self.is_trl and has_var_keyword(parameters or {})
+        self._reads_environments = takes_all_of_trl or "environments" in (parameters or {})
         if parameters is not None and not has_var_keyword(parameters):
             for key in (key for key in (*source.arguments, *source.columns) if key not in parameters):
                 raise ConfigError(f"the reward {name} takes no argument {key!r}", hint=suggest(key, parameters))
-        by_convention = {"trl": TRL_ARGUMENTS, "verl": VERL_ARGUMENTS, "single": SINGLE_ARGUMENTS}
-        supplied = _SUPPLIED_ARGUMENTS + by_convention.get(self._convention or "", ())
+        by_convention = {"verl": VERL_ARGUMENTS, "single": SINGLE_ARGUMENTS}
+        supplied = TRL_ARGUMENTS if self.is_trl else _SUPPLIED_ARGUMENTS + by_convention.get(self._convention or "", ())
         required = [key for key in _list_required(parameters) if key not in (*source.arguments, *source.columns)]
-        self.columns = [*(key for key in required if key not in supplied), *source.columns.values()]
+        self._required_columns = [key for key in required if key not in supplied]
+        self.columns = [*self._required_columns, *source.columns.values()]
         """The columns of the prompts that the function requires."""
         self._needs_ground_truth = self._convention == "verl" and "ground_truth" in required
         self._function = adapt_signature(function, source.arguments)
@@ -228,6 +250,23 @@ class FunctionScorer:
         self._has_timed_out = False
         if source.workers:
             self._workers = Workers(source.function, source.workers, source.arguments, source.timeout)
+
+    @property
+    def batch_size(self) -> int | None:
+        return self._source.batch_size
+
+    @property
+    def is_trl(self) -> bool:
+        return self._convention == "trl"
+
+    def needs_all_ranks(self, rollouts: Sequence[Rollout]) -> bool:
+        """Return whether a call could compare these rollouts with those of other ranks, and can receive those."""
+        is_divided_anyway = self._source.workers > 1 and self.batch_size is None
+        if self._convention in ("verl", "single") or is_divided_anyway:
+            return False
+        # An environment is a live object, which cannot leave its process.
+        has_environments = any(each.episode and each.episode.environment is not None for each in rollouts)
+        return not (has_environments and self._reads_environments)
 
     def check_rows(self, prompts: Sequence[Prompt]) -> None:
         """Raise DataError if a verl function requires a `ground_truth` that a row does not have."""
@@ -269,7 +308,7 @@ class FunctionScorer:
         return self._source.batch_size or max(1, -(-num_samples // max(1, self._source.workers)))
 
     def _build_arguments(self, batch: RewardInputs) -> dict[str, Any]:
-        kwargs = batch.texts()
+        kwargs = _transpose(list(map(get_trl_columns, batch.records))) if self.is_trl else batch.texts()
         signature = self._signature or {}
         if self._reads_images or (has_var_keyword(signature) and any(map(list_digests, batch.conversations))):
             open_once = cache(open_image)
@@ -280,6 +319,12 @@ class FunctionScorer:
             for name, column in self._source.columns.items()
             if {column, column.partition(".")[0]} & kwargs.keys()
         }
+        if self.is_trl:
+            # A column is None where a row lacks it, even if every row of this call does.
+            kwargs = {name: [None] * len(batch.outputs) for name in self._required_columns} | kwargs
+            arguments = build_trl_arguments(batch.records, batch.unstripped_outputs, batch.response_ids, batch.episodes)
+            return kwargs | arguments | {"trainer_state": self._get_state()}
+
         if self._signature is not None and not has_var_keyword(signature):
             kwargs = {name: values for name, values in kwargs.items() if name in signature}
         on_request: dict[str, Any] = {"response_ids": batch.response_ids, "conversations": batch.conversations}
@@ -289,15 +334,9 @@ class FunctionScorer:
         }
         if episodes := [rollout.episode for rollout in batch.episodes if rollout.episode]:
             on_request["episodes"] = [deepcopy(list(episode.messages)) for episode in episodes]
-            environments = {"environments": [episode.environment for episode in episodes]}
-            on_request |= environments
-            on_request["trl_arguments"] = {
-                "completions": on_request["episodes"],
-                "completion_ids": [interleave(each.response_ids, each.inserts)[0] for each in batch.episodes],
-                **(environments if any(episode.environment is not None for episode in episodes) else {}),
-            }
+            on_request["environments"] = [episode.environment for episode in episodes]
             if self._convention == "verl":  # It reads the whole episode, with the calls and their results.
-                ids = on_request["trl_arguments"]["completion_ids"]
+                ids = [interleave(each.response_ids, each.inserts)[0] for each in batch.episodes]
                 on_request["unstripped_outputs"] = [
                     self._tokenizer.decode(each, skip_special_tokens=True) for each in ids
                 ]

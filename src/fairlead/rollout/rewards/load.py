@@ -45,6 +45,7 @@ from fairlead.rollout.rewards.settings import (
     model_paths,
     sources,
 )
+from fairlead.rollout.rewards.trl_rows import get_trl_columns
 from fairlead.rollout.rewards.validate import fill_missing, fill_unscored
 from fairlead.types import Prompt, Ranks, Reward, Rollout, Scores
 
@@ -163,12 +164,22 @@ class WeightedReward:
             if isinstance(reward, TextReward | WeightedReward):
                 reward.check(columns)
 
-    def __call__(self, rollouts: Sequence[Rollout]) -> Scores:
+    def __call__(self, rollouts: Sequence[Rollout], ranks: Ranks | None = None) -> Scores:
+        ranks = ranks or Ranks()
         results = [
-            (reward.score_applicable if isinstance(reward, TextReward) else reward)(rollouts) for reward in self.rewards
+            reward.score_applicable(rollouts, ranks)
+            if isinstance(reward, TextReward)
+            else call_reward(reward, rollouts, ranks)
+            for reward in self.rewards
         ]
         # As 0, a missing score would be the best one of a negative reward, and the policy would learn to cause it.
-        results = [fill_unscored(scores, rollouts, Ranks()) if scores.missing else scores for scores in results]
+        results = [
+            fill_unscored(scores, rollouts, ranks) if any(ranks.gather(bool(scores.missing))) else scores
+            for scores in results
+        ]
+        if not rollouts:
+            return Scores(())
+
         values = tuple(map(self._sum, zip(*(scores.values for scores in results), strict=True)))
         parts: dict[str, tuple[float, ...]] = {}
         for name, scores in zip(self._names, results, strict=True):
@@ -184,11 +195,25 @@ class WeightedReward:
         return sum(weight * value for weight, value in zip(self._weights, values, strict=True))
 
 
+def call_reward(reward: Reward, rollouts: Sequence[Rollout], ranks: Ranks) -> Scores:
+    """Score this rank's share of a batch, which may be empty. All ranks must call this together."""
+    if isinstance(reward, TextReward | WeightedReward):
+        return reward(rollouts, ranks)
+    return reward(rollouts) if rollouts else Scores(())
+
+
+def score_share(reward: Reward, rollouts: Sequence[Rollout], ranks: Ranks) -> list[float]:
+    """Return the values of `call_reward`, with the missing ones filled in."""
+    return list(fill_missing(call_reward(reward, rollouts, ranks), rollouts, ranks).values)
+
+
 def check_prompts(reward: Reward, prompts: Sequence[Prompt]) -> None:
     """Raise an error if the prompts lack a column that the reward needs, or have an answer that it cannot read."""
     for part in reward.rewards if isinstance(reward, WeightedReward) else [reward]:
         if isinstance(part, TextReward) and prompts:
-            part.check({name for prompt in prompts for name in prompt.columns})
+            is_trl = isinstance(part.scorer, FunctionScorer) and part.scorer.is_trl
+            rows = (get_trl_columns(prompt) if is_trl else prompt.columns for prompt in prompts)
+            part.check({name for row in rows for name in row})
             if isinstance(part.scorer, RuleScorer | FunctionScorer):
                 part.scorer.check_rows(prompts)
 

@@ -12,7 +12,17 @@ from fairlead.utils import messages
 Function = Callable[..., Any]
 Parameters = Mapping[str, inspect.Parameter]
 
-TRL_ARGUMENTS = ("prompts", "completions", "completion_ids", "trainer_state", "log_metric", "log_extra")
+TRL_ARGUMENTS = (
+    "prompts",
+    "completions",
+    "completion_ids",
+    "trainer_state",
+    "log_metric",
+    "log_extra",
+    "environments",
+    "images",
+    "image",
+)
 VERL_ARGUMENTS = ("data_source", "solution_str", "ground_truth", "extra_info")
 SINGLE_ARGUMENTS = ("prompt", "response")
 BATCH_ARGUMENTS = ("samples", "prompts", "response_ids", "conversations", "reasonings", "final_answers", "episodes")
@@ -37,12 +47,12 @@ def find_convention(function: Function) -> str | None:
     parameters = get_parameters(function) or {}
     if "solution_str" in parameters:
         return "verl"
-    if "outputs" in parameters:
-        return None
     if "completions" in parameters:
         return "trl"
     if "completion_ids" in parameters and "samples" not in parameters and "response_ids" not in parameters:
         return "trl"
+    if "outputs" in parameters:
+        return None
     if "response" in parameters and parameters.keys().isdisjoint(BATCH_ARGUMENTS):
         return "single"
     return None
@@ -85,32 +95,10 @@ def _apply_when_ready(result: Any, finish: Callable[[Any], Any]) -> Any:
 
 
 def _wrap_trl(call: Callable[[Mapping[str, Any]], Any]) -> Function:
-    """Return a function that calls a TRL reward function with TRL's arguments.
+    """The wrapper has no parameters of its own, so that a column can have any name."""
 
-    Prompts are passed as they are in the data. A completion is a string, or a list of one message if its prompt is a
-    conversation. For episodes, ``trl_arguments`` overrides some of the arguments.
-    """
-
-    def score(
-        conversations: Any,
-        unstripped_outputs: Any,
-        response_ids: Any,
-        trainer_state: Any = None,
-        trl_arguments: Any = None,
-        **columns: Any,
-    ) -> Any:
-        kwargs = columns | {
-            "prompts": list(conversations),
-            "completions": [
-                text if isinstance(prompt, str) else [{"role": "assistant", "content": text}]
-                for prompt, text in zip(conversations, unstripped_outputs, strict=True)
-            ],
-            "completion_ids": [list(ids) for ids in response_ids],
-            "trainer_state": trainer_state,
-            "log_metric": _log,
-            "log_extra": _log,
-        }
-        return _apply_when_ready(call(kwargs | (trl_arguments or {})), _mark_skipped)
+    def score(**kwargs: Any) -> Any:
+        return _apply_when_ready(call(kwargs | {"log_metric": _log, "log_extra": _log}), _mark_skipped)
 
     return score
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.splits import keyed_hash
 from fairlead.errors import TrainingError
-from fairlead.types import FAILURES, Ranks, Reward, Rollout, Scores
+from fairlead.types import FAILURES, Ranks, Rollout, Scores
 
 _MAX_SAMPLE_LENGTH = 200
 """The number of characters of a response that an error message shows."""
@@ -117,12 +117,6 @@ def _cap_failures(scores: Scores, failed: Sequence[int], ranks: Ranks) -> Scores
                 tokens[index] = (*tokens[index][:-1], tokens[index][-1] + lowest - values[index])
             values[index] = lowest
     return replace(scores, values=tuple(values), tokens=tuple(tokens) or None)
-
-
-def score_share(reward: Reward, rollouts: Sequence[Rollout], ranks: Ranks) -> list[float]:
-    """Score this rank's share of a batch, which may be empty. All ranks must call this together."""
-    scores = reward(rollouts) if rollouts else Scores(())
-    return list(fill_missing(scores, rollouts, ranks).values)
 
 
 def require_one_per_sample(found: Any, wanted: int, name: str) -> list[Any]:

@@ -14,8 +14,8 @@ from fairlead.algorithms.shared.online.score_hook import Scoring
 from fairlead.algorithms.shared.preferred import NUM_SCORED, has_chosen_responses
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, fit_norms
 from fairlead.rollout.rewards import WeightedReward
+from fairlead.rollout.rewards.load import score_share
 from fairlead.rollout.rewards.settings import is_reward_model, sources
-from fairlead.rollout.rewards.validate import score_share
 from fairlead.rollout.sampling.requests import Job
 from fairlead.run.interventions.base import NotApplicableError
 from fairlead.types import Reward, Rollout

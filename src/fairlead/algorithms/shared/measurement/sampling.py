@@ -78,6 +78,7 @@ class RunSampler:
                 key=share.key,
                 first_item=share.first_item,
                 num_samples=share.num_samples,
+                ranks=self._stage.ranks,
             )
 
     def sample_together(self, jobs: Sequence[Job], *, is_cached: bool = False) -> list[list[Rollout]]:
