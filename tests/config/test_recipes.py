@@ -6,15 +6,18 @@ The models are built without weights.
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
+import fairlead
 from fairlead.algorithms import find
 from fairlead.apps.inspection import inspect
 from fairlead.config import Recipe
 from fairlead.config.files import list_builtin_files
+from fairlead.errors import ConfigError
 from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import META, build_meta_base, plan_run
 from fairlead.run.settings.resolve import resolve
@@ -114,3 +117,15 @@ def test_a_full_size_recipe_can_be_planned(name: str, shape: str) -> None:
     plan = plan_run(recipe, find(recipe.algorithm), build_models)
     assert plan.untraced is None and plan.step is not None
     assert plan.step.tokens <= recipe.train.tokens_or_default
+
+
+GENERIC = "bco cpo distill dpo grpo kto online-dpo orpo ppo pretrain raft reinforce reward rft rloo sft simpo"
+
+
+@pytest.mark.parametrize("name", [*GENERIC.split(), "rejection-sampling"])
+def test_a_generic_recipe_needs_a_model_and_data(name: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"model\.path and data\.path are required"):
+        fairlead.train(name, {"run.directory": str(tmp_path)})
+    with pytest.raises(ConfigError, match=r"^model\.path is required"):
+        fairlead.train(name, {"run.directory": str(tmp_path)}, data="owner/name")
+    assert not any(tmp_path.iterdir())

@@ -4,6 +4,7 @@ import gzip
 import io
 import json
 import os
+import shutil
 import subprocess
 import tarfile
 import zipfile
@@ -17,9 +18,11 @@ import pandas
 import pyarrow
 import pytest
 
+from fairlead.data.records import load_records
 from fairlead.data.sources import Row, read_source
 from fairlead.data.sources.hub import hub_rows
 from fairlead.errors import DataError
+from fairlead.types import Labelled
 
 
 def read(source: Path | str, **options: Any) -> list[Row]:
@@ -409,3 +412,22 @@ def test_a_name_that_cannot_be_a_hub_id_is_reported_as_a_missing_file(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert get_read_error(name).startswith(f"{name.removeprefix('./')} does not exist")
+
+
+@pytest.mark.parametrize("layout", ["folders", "files", "archive"])
+def test_a_limit_keeps_the_proportions_of_pos_and_neg(layout: str, tmp_path: Path) -> None:
+    texts = {"neg": [f"bad {number}" for number in range(20)], "pos": [f"good {number}" for number in range(10)]}
+    if layout == "files":
+        files = {f"rt.{label}": "\n".join(lines).encode() for label, lines in texts.items()}
+    else:
+        files = {f"{label}/{text}.txt": text.encode() for label, lines in texts.items() for text in lines}
+    write_folder(tmp_path / "reviews", files)
+    source = str(tmp_path / "reviews")
+    if layout == "archive":
+        source = shutil.make_archive(source, "gztar", source)
+
+    def count_labels(**options: Any) -> Counter[bool]:
+        return Counter(record.label for record in load_records(source, Labelled, limit=6, **options)[0])
+
+    assert count_labels() == {False: 4, True: 2}
+    assert count_labels(interleaves_labels=False) == {False: 6}  # A stored run keeps the rows that it began with.

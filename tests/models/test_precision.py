@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -17,6 +18,8 @@ from fairlead.models.precision import (
     describe_precision_risks,
 )
 from fairlead.models.roles import Models
+from fairlead.run.settings.resolve import resolve
+from fairlead.run.train import choose_precision
 from tests.operations import Operations, record_fp32_matmuls
 from tests.tiny import (
     CPU,
@@ -176,3 +179,22 @@ def test_adapters_do_not_upcast_hidden_states_under_autocast() -> None:
         upcasts = [o.made[0] for o in operations.seen if o.is_cast and o.made[0].dtype == FP32]
         counts.append(sum(t.numel() >= batch.input_ids.numel() * 32 for t in upcasts))
     assert counts[1] - counts[0] <= 8  # These come from the norms.
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ([], "medium"),
+        (["grpo.engine=vllm"], "highest"),
+        (["grpo.engine=vllm", "grpo.vllm_servers=[http://127.0.0.1:1]"], "highest"),
+        (["grpo.engine=vllm", "model.matmul_precision=medium"], "medium"),
+    ],
+)
+def test_a_run_that_samples_with_vllm_does_not_round_its_matmuls(
+    settings: list[str], expected: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: True, raising=False)
+    stage = Mock(recipe=resolve("grpo", settings).recipe)
+    stage.models.device = torch.device("cpu")
+    stage.models.causal.config.get_text_config().hidden_size = 512
+    assert choose_precision(stage, {}) == expected

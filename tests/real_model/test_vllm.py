@@ -35,8 +35,6 @@ SETTINGS = (
 )  # fmt: skip
 TOLERANCE = 1e-3
 """This is the allowed difference in log-probability between two fp32 implementations."""
-FP32 = "model.matmul_precision=highest"
-"""Without this, the trainer multiplies in bfloat16 on some CPUs."""
 
 
 def build_command(algorithm: str, model: Path, *overrides: str) -> list[str]:
@@ -91,7 +89,7 @@ def list_temporary_files(workdir: Path) -> list[str]:
 def test_vllm_and_trainer_logprobs_agree_after_every_update(
     algorithm: str, adapter: str, chat_model: Path, workdir: Path
 ) -> None:
-    overrides = [FP32, f"model.adapter={adapter}", "train.steps=3", "optim.learning_rate=1e-4"]
+    overrides = [f"model.adapter={adapter}", "train.steps=3", "optim.learning_rate=1e-4"]
     overrides += ["raft.kl_coef=0.01"] if algorithm == "raft" else []  # Otherwise RAFT skips the trainer's logprobs.
     subprocess.run(build_command(algorithm, chat_model, *overrides), check=True)
     saved_rounds = read_rounds(workdir)
@@ -102,7 +100,7 @@ def test_vllm_and_trainer_logprobs_agree_after_every_update(
 
 
 def test_vllm_and_trainer_logprobs_agree_with_top_k_and_top_p(chat_model: Path, workdir: Path) -> None:
-    overrides = [FP32, "grpo.top_k=20", "grpo.top_p=0.9", "grpo.temperature=0.8", "train.steps=2"]
+    overrides = ["grpo.top_k=20", "grpo.top_p=0.9", "grpo.temperature=0.8", "train.steps=2"]
     subprocess.run(build_command("grpo", chat_model, *overrides), check=True)
     for tensors in read_rounds(workdir):
         assert measure_difference(tensors) < TOLERANCE
@@ -164,7 +162,6 @@ def test_a_real_server_samples_episodes_evaluations_and_the_check(server, chat_m
     settings = {f"grpo.{name}": value for name, value in own.items()} | {"run.name": "run", "model.adapter": "lora"}
     settings |= {"train.steps": 2, "train.batch_size": 2, "optim.learning_rate": 1e-4, "train.retention": False}
     settings |= {"data.system_prompt": "Reply.", "data.max_length": 44, "data.eval_fraction": 0.25}
-    settings |= {"model.matmul_precision": "highest"}
     run = fairlead.train(
         "grpo",
         settings,
@@ -199,7 +196,7 @@ def solve(row, base_url, api_key):
 def test_vllm_samples_the_branches_of_an_agent(uses_server, chat_model, workdir, request):
     (workdir / "agent.py").write_text(AGENT)
     settings = ["grpo.agent=agent:solve", "grpo.max_new_tokens=40", "data.max_length=96", "model.adapter=lora"]
-    settings += [FP32, "train.steps=3", "optim.learning_rate=1e-4", "train.num_samples=0"]
+    settings += ["train.steps=3", "optim.learning_rate=1e-4", "train.num_samples=0"]
     if uses_server:
         settings += [f"grpo.vllm_servers=[{request.getfixturevalue('server')}]", "grpo.sample_ahead=2"]
     subprocess.run(build_command("grpo", chat_model, *settings), check=True)
@@ -218,7 +215,7 @@ def test_vllm_samples_the_branches_of_an_agent(uses_server, chat_model, workdir,
     ids=["adapter", "all weights"],
 )
 def test_a_real_server_and_the_trainer_agree_after_every_update(overrides, server, chat_model, workdir):
-    settings = [FP32, f"grpo.vllm_servers=[{server}]", "train.steps=3", "optim.learning_rate=1e-4", *overrides]
+    settings = [f"grpo.vllm_servers=[{server}]", "train.steps=3", "optim.learning_rate=1e-4", *overrides]
     subprocess.run(build_command("grpo", chat_model, *settings), check=True)
     saved_rounds = read_rounds(workdir)
     assert len(saved_rounds) == 3

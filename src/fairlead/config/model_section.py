@@ -166,6 +166,7 @@ class ModelSection(Section):
 
     `highest` uses full float32, `high` uses TF32 on GPUs, and `medium` also uses bfloat16 on CPUs. `auto` selects
     `medium` on CPUs that are faster in bfloat16 if the model's hidden size is at least 512, and `highest` otherwise.
+    A run that samples with vLLM gets `highest`.
     """
     attention: Literal["auto", "sdpa", "flex", "flash", "eager"] = "auto"
     """The attention implementation.

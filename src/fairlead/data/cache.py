@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import os
-import time
 from contextlib import suppress
 from pathlib import Path
 
 from fairlead.data.sources import atomic_write
-
-UNUSED_DAYS = 30
-"""Cache files that have not been read for this many days are deleted when a new one is written."""
+from fairlead.utils.files import list_unused
 
 
 def cache_folder() -> Path:
@@ -33,10 +30,9 @@ def find_data_cache(setting: str | None) -> Path | None:
 
 
 def remove_unused(folder: Path, suffix: str) -> None:
-    for path in folder.glob(f"*{suffix}"):
+    for path in list_unused(folder, suffix):
         with suppress(OSError):
-            if time.time() - path.stat().st_mtime > UNUSED_DAYS * 86400:
-                path.unlink()
+            path.unlink()
 
 
 def write_with_checksum(path: Path, content: bytes) -> None:

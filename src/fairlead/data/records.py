@@ -48,6 +48,7 @@ from fairlead.data.row_parser import (
     read_label,
 )
 from fairlead.data.sources import Counts, Dropped, Row
+from fairlead.data.sources.folders import interleave_labels
 from fairlead.data.splits import keyed_hash
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.locations import get_image_settings
@@ -130,6 +131,7 @@ def load_records(
     record: RecordType,
     *,
     limit: int | None = None,
+    interleaves_labels: bool = True,
     heldout: bool = False,
     format: str = "auto",
     columns: Mapping[str, str] | None = None,
@@ -154,6 +156,7 @@ def load_records(
     per source: 2 uses every record twice (as the same object), and 0.5 uses half of them, chosen by a hash of their
     position. Held-out records are not weighted. ``audited=False`` turns off `LabelAudit` and the two label settings.
     The records are a list, unless they are large and a ``cache`` folder is given, from which they are then mapped.
+    With ``interleaves_labels``, a ``limit`` takes rows from both of the folders pos and neg.
 
     Raises DataError, with the file and line, if a row matches no format, has a value of the wrong type or cannot be
     converted. It is also raised if the meaning of the labels is uncertain, or if no record is left.
@@ -164,6 +167,7 @@ def load_records(
         record,
         lambda origin, _: origin,
         limit=limit,
+        interleaves_labels=interleaves_labels,
         heldout=heldout,
         format=format,
         columns=columns,
@@ -186,6 +190,7 @@ def load_tagged[Tag](
     tag: Callable[[int, Row], Tag],
     *,
     limit: int | None = None,
+    interleaves_labels: bool = True,
     heldout: bool = False,
     format: str = "auto",
     columns: Mapping[str, str] | None = None,
@@ -204,6 +209,8 @@ def load_tagged[Tag](
     for origin, rows in open_sources(source, record, heldout, counts.notes):
         audit = LabelAudit(labels, ignore_columns) if audited else None
         sample = RowSample()
+        if limit is not None and interleaves_labels:
+            rows = interleave_labels(rows)
         rows = _count_rows(rows, progress)
         items = _normalise_rows(rows, record, columns, audit, counts.notes, min_score, sample)
         first = len(tags)

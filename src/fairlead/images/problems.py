@@ -9,7 +9,8 @@ from contextvars import ContextVar
 
 from fairlead.errors import DataError
 from fairlead.images.markers import DIGEST_LENGTH, to_marker
-from fairlead.utils.files import atomic_write, get_cache_folder
+from fairlead.images.retention import write_private
+from fairlead.utils.files import get_cache_folder
 
 BROKEN_DIGEST = "f" * DIGEST_LENGTH
 BROKEN_MARKER = to_marker(BROKEN_DIGEST)
@@ -49,7 +50,6 @@ def list_problems(messages: Sequence[str]) -> str:
         content = "".join(f"{message}\n" for message in messages).encode(errors="replace")
         path = get_cache_folder("broken-images") / f"{hashlib.sha256(content).hexdigest()[:12]}.txt"
         with suppress(OSError):
-            with atomic_write(path) as file:
-                file.write(content)
+            write_private(path, content)
             lines.append(f"all of them are listed in {path}")
     return "\n  ".join(lines)

@@ -26,6 +26,7 @@ from weakref import WeakValueDictionary
 from fairlead.errors import DataError
 from fairlead.images import codec
 from fairlead.images.markers import DIGEST_LENGTH, list_digests
+from fairlead.images.retention import mark_used, register_user, write_private
 from fairlead.utils.files import atomic_write, get_cache_folder
 
 if TYPE_CHECKING:
@@ -72,7 +73,8 @@ def get_image_path(digest: str) -> Path:
 
 
 def has_image(digest: str) -> bool:
-    if get_image_path(digest).is_file():
+    """Return whether the cache has an image. Asking counts as using it."""
+    if mark_used(get_image_path(digest)):
         return True
     pending = _read_note("pending", digest)
     return pending is not None and _describe_file(Path(pending["path"])) == pending["file"]
@@ -138,7 +140,7 @@ def _store_pixels(image: Image, stripped: codec.Parts | None) -> str:
     digest = _hash(b"reduced" * is_reduced, f"{image.size}".encode(), image.tobytes())
     if stripped is not None:  # This also replaces a copy with metadata, which version 0.3 stored.
         _write(get_image_path(digest), b"".join(stripped))
-    elif not get_image_path(digest).is_file():
+    elif not mark_used(get_image_path(digest)):
         _write(get_image_path(digest), codec.encode_reduced(image, digest) if is_reduced else codec.encode_png(image))
     return digest
 
@@ -179,8 +181,9 @@ def _describe_file(path: Path) -> list[int] | None:
 
 
 def _read_note(kind: str, name: str) -> Any:
+    path = get_cache_folder("image-index") / kind / name
     with suppress(OSError, ValueError):
-        return json.loads((get_cache_folder("image-index") / kind / name).read_bytes())
+        return json.loads(path.read_bytes()) if mark_used(path) else None
     return None
 
 
@@ -191,8 +194,7 @@ def _write_note(kind: str, name: str, value: Any) -> None:
 
 def _write(path: Path, content: bytes, *, is_durable: bool = True) -> None:
     try:
-        with atomic_write(path, is_durable=is_durable) as file:
-            file.write(content)
+        write_private(path, content, is_durable=is_durable)
     except OSError as error:
         hint = "set XDG_CACHE_HOME to a writable folder with enough space"
         raise CacheError(f"the cache {path.parent} cannot be written: {error.strerror}", hint) from error
@@ -205,7 +207,7 @@ def _read_content(digest: str) -> bytes:
     if (held := _HELD.get(digest)) is not None:
         return held.content
     path = get_image_path(digest)
-    if not path.is_file() and (pending := _read_note("pending", digest)):
+    if not mark_used(path) and (pending := _read_note("pending", digest)):
         try:
             _reduce_photo(digest, Path(pending["path"]))
         except (OSError, DataError) as error:
@@ -255,6 +257,7 @@ def export_images(digests: Iterable[str], folder: Path) -> None:
         if has_image(digest) and not target.is_file():
             with atomic_write(target) as file:
                 file.write(_read_content(digest))
+        register_user(target.parent)  # A studio imports its images only when it starts.
 
 
 def import_images(digests: Iterable[str], folder: Path) -> None:

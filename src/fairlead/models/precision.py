@@ -60,10 +60,12 @@ def tries_float16(section: ModelSection, device: torch.device) -> bool:
     return section.dtype == "auto" and get_half_dtype(device) == torch.float16
 
 
-def choose_matmul_precision(section: ModelSection, width: int, device: torch.device) -> str:
+def choose_matmul_precision(section: ModelSection, width: int, device: torch.device, *, uses_vllm: bool = False) -> str:
     """Return the value of `torch.set_float32_matmul_precision` to use in training."""
     if section.matmul_precision != "auto":
         return section.matmul_precision
+    if uses_vllm:  # It does not round its matmuls, so it would sample from updates that the trainer rounds away.
+        return "highest"
     if not devices.is_cpu(device) or section.dtype != "auto" or width < MIN_ROUNDED_HIDDEN_SIZE:
         return "highest"
 

@@ -2,14 +2,10 @@
 # chosen responses.
 #
 #   fairlead train cpo model.path=runs/sft data.path=pairs.jsonl
-#
-# The default model needs a GPU; smaller models also train on a CPU.
 algorithm: cpo
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 1024
   eval_fraction: auto
   train_on_empty_reasoning: false

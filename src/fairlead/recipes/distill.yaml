@@ -2,14 +2,11 @@
 #
 #   fairlead train distill model.path=STUDENT distill.teacher=TEACHER data.path=prompts.jsonl
 #
-# distill.teacher is required, and needs the student's vocabulary. The default model needs a GPU; smaller models also
-# train on a CPU.
+# distill.teacher is required, and needs the student's vocabulary.
 algorithm: distill
 model:
-  path: Qwen/Qwen2.5-0.5B-Instruct
   adapter: {rank: 16, alpha: 32}
 data:
-  path: HuggingFaceH4/no_robots
   max_length: 1024
   eval_fraction: auto
   train_on_empty_reasoning: false

@@ -4,16 +4,12 @@
 #
 #   fairlead train grpo model.path=runs/sft data.path=prompts.jsonl grpo.reward=runs/reward
 #
-# By default it trains on GSM8K, with a reward of 1 for the correct number and 0 otherwise. Prepare that data first:
+# The default reward is 1 if a response has the number in the column `answer`, and 0 otherwise. To train on GSM8K:
 #
 #   fairlead prepare gsm8k --out data/gsm8k
-#
-# The default model needs a GPU; smaller models also train on a CPU.
+#   fairlead train grpo model.path=Qwen/Qwen2.5-0.5B-Instruct data.path=data/gsm8k
 algorithm: grpo
-model:
-  path: Qwen/Qwen2.5-0.5B-Instruct
 data:
-  path: data/gsm8k
   max_length: 768
   eval_fraction: auto
   train_on_empty_reasoning: false

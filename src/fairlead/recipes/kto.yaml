@@ -2,14 +2,10 @@
 # response as good and the rejected one as bad.
 #
 #   fairlead train kto model.path=runs/sft data.path=labelled.jsonl
-#
-# The default model needs a GPU; smaller models also train on a CPU.
 algorithm: kto
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: trl-lib/kto-mix-14k
   max_length: 1024
   eval_fraction: auto
   train_on_empty_reasoning: false

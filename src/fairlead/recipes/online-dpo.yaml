@@ -3,8 +3,7 @@
 #
 #   fairlead train online-dpo model.path=runs/sft data.path=prompts.jsonl online_dpo.reward=runs/reward
 #
-# online_dpo.reward is required: a reward run, module:function or rule:NAME. The default model needs a GPU; smaller
-# models also train on a CPU. This recipe has not been run with the default model.
+# online_dpo.reward is required: a reward run, module:function or rule:NAME.
 #
 # For iterative DPO as in LMFlow, add:
 #
@@ -12,10 +11,8 @@
 #   online_dpo.reference=round online_dpo.reset_optimizer=true
 algorithm: online_dpo
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
   train_on_empty_reasoning: false

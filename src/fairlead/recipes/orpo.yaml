@@ -1,14 +1,10 @@
 # ORPO: supervised fine-tuning and preference optimisation of a base model in one stage, without a reference model.
 #
 #   fairlead train orpo model.path=MODEL data.path=pairs.jsonl
-#
-# The default model needs a GPU; smaller models also train on a CPU.
 algorithm: orpo
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 16, alpha: 32}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 1024
   eval_fraction: auto
   train_on_empty_reasoning: false

@@ -2,14 +2,11 @@
 #
 #   fairlead train ppo model.path=runs/sft data.path=prompts.jsonl ppo.reward=runs/reward
 #
-# ppo.reward is required: a reward run, module:function or rule:NAME. The default model needs a GPU; smaller models also
-# train on a CPU.
+# ppo.reward is required: a reward run, module:function or rule:NAME.
 algorithm: ppo
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
   train_on_empty_reasoning: false

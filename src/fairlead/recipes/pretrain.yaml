@@ -2,13 +2,9 @@
 #
 #   fairlead train pretrain model.path=MODEL data.path=texts.jsonl
 #
-# To start from random weights, set model.path=null model.scratch.hidden_size=256. The default model needs a GPU;
-# smaller models also train on a CPU.
+# To start from random weights, set model.scratch.hidden_size=256 instead of model.path.
 algorithm: pretrain
-model:
-  path: facebook/opt-125m
 data:
-  path: roneneldan/TinyStories
   max_length: 1024
   packing: wrapped
   eval_fraction: auto

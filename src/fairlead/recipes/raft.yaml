@@ -3,14 +3,11 @@
 #
 #   fairlead train raft model.path=runs/sft data.path=prompts.jsonl raft.reward=runs/reward
 #
-# raft.reward is required: a reward run, module:function or rule:NAME. The default model needs a GPU; smaller models
-# also train on a CPU. This recipe has not been run with the default model.
+# raft.reward is required: a reward run, module:function or rule:NAME.
 algorithm: raft
 model:
-  path: EleutherAI/gpt-neo-2.7B
   adapter: {rank: 16, alpha: 32}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 384
   max_prompt_length: 256
   eval_fraction: auto

@@ -3,14 +3,11 @@
 #
 #   fairlead train reinforce model.path=runs/sft data.path=prompts.jsonl reinforce.reward=runs/reward
 #
-# reinforce.reward is required: a reward run, module:function or rule:NAME. The default model needs a GPU; smaller
-# models also train on a CPU.
+# reinforce.reward is required: a reward run, module:function or rule:NAME.
 algorithm: reinforce
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
   train_on_empty_reasoning: false

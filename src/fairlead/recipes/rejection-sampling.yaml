@@ -3,14 +3,11 @@
 #
 #   fairlead train rejection-sampling model.path=runs/sft data.path=prompts.jsonl raft.reward=runs/reward
 #
-# raft.reward is required: a reward run, module:function or rule:NAME. The default model needs a GPU; smaller models
-# also train on a CPU. This recipe has not been run with the default model.
+# raft.reward is required: a reward run, module:function or rule:NAME.
 algorithm: raft
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
   limit: 8192

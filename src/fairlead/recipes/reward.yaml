@@ -1,14 +1,10 @@
 # Train a reward model on preference pairs with the Bradley-Terry loss.
 #
 #   fairlead train reward model.path=runs/sft data.path=pairs.jsonl
-#
-# The default model needs a GPU; smaller models also train on a CPU.
 algorithm: reward
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 32, dropout: 0.0}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 1024
   truncate_prompts: true
   eval_fraction: auto

@@ -3,14 +3,11 @@
 #
 #   fairlead train rft model.path=runs/sft data.path=prompts.jsonl rft.reward=runs/reward
 #
-# rft.reward is required: a reward run, module:function or rule:NAME. The default model needs a GPU; smaller models also
-# train on a CPU. This recipe has not been run with the default model.
+# rft.reward is required: a reward run, module:function or rule:NAME.
 algorithm: rft
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 512
   eval_fraction: auto
   limit: 1024

@@ -1,14 +1,10 @@
 # Supervised fine-tuning on responses, packed without padding, with the LoRA rank of StackLLaMA.
 #
 #   fairlead train sft model.path=MODEL data.path=demonstrations.jsonl
-#
-# The default model needs a GPU; smaller models also train on a CPU.
 algorithm: sft
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 16, alpha: 32}
 data:
-  path: HuggingFaceH4/no_robots
   max_length: 1024
   cut_conversations: true
   eval_fraction: auto

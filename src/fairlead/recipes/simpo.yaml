@@ -1,14 +1,10 @@
 # SimPO of an SFT model. It uses the mean log-probability per token as the reward and needs no reference model.
 #
 #   fairlead train simpo model.path=runs/sft data.path=pairs.jsonl
-#
-# The default model needs a GPU; smaller models also train on a CPU.
 algorithm: simpo
 model:
-  path: facebook/opt-1.3b
   adapter: {rank: 8, alpha: 16}
 data:
-  path: Anthropic/hh-rlhf
   max_length: 1024
   eval_fraction: auto
   train_on_empty_reasoning: false

@@ -20,6 +20,7 @@ from fairlead.config.automatic import is_pending
 from fairlead.config.length_limits import is_length_automatic, mark_automatic_limit
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import FairleadError, describe_error
+from fairlead.images.retention import LIST_NAME
 from fairlead.models.precision import choose_matmul_precision, use_matmul_precision
 from fairlead.models.saving.save import check_saveable
 from fairlead.results.diagnostics.wording import format_verdict
@@ -31,7 +32,8 @@ from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location, 
 from fairlead.run.cost.show import announce_cost
 from fairlead.run.ending.result import JudgedResult
 from fairlead.run.inputs.command import describe_restart
-from fairlead.run.inputs.data import describe_unpinned, require_prepared
+from fairlead.run.inputs.data import describe_unpinned, require_model_and_data, require_prepared
+from fairlead.run.inputs.images import update_image_cache
 from fairlead.run.inputs.in_memory import (
     INITIAL_WEIGHTS,
     ModelReset,
@@ -149,6 +151,7 @@ def run_stage(resolved: ResolvedRecipe, given: PythonInputs | None = None, *, fo
     inputs = given or PythonInputs()
     path, resolved = locate_run(follow_adapter(resolved), folder)
     recipe = resolved.recipe
+    require_model_and_data(recipe, inputs)
     directory = RunDirectory(path)
     algorithm = find(recipe.algorithm)
     require_packages(recipe)  # The starting model may have added quantisation.
@@ -212,6 +215,7 @@ def _build_and_train(
         with ranks.allow_delays():
             if ranks.is_main_process:
                 _record_plan(plan, resolved, setup, hashes, notes, loaded.heldout_hashes)
+                update_image_cache(stage)
 
         with _sync_user_model(plan.stage, setup.inputs, hashes) as user_model:
             summary = TrainingRun(plan, setup.inputs, user_model, on_begin).train(progress, check_seconds)
@@ -355,7 +359,7 @@ def _sync_user_model(stage: RunContext, inputs: PythonInputs, hashes: Hashes) ->
 
 
 def _report_default_paths(resolved: ResolvedRecipe, inputs: PythonInputs, report: Callable[[str], None]) -> None:
-    """Say if the run uses the example model or data of its recipe, because the user has named none."""
+    """Say if the run uses the model or data of a recipe that reproduces an experiment, such as `raft/sft`."""
     model_path = resolved.recipe.model.path
     if model_path is not None and inputs.model is None and not resolved.is_chosen("model.path"):
         report(f"using the recipe's default {model_path}; override it with model.path=...")
@@ -389,12 +393,14 @@ def choose_precision(stage: RunContext, manifest: Mapping[str, Any]) -> str:
     if hardware := manifest.get("hardware"):
         return hardware.get("matmul_precision", "highest")
     width = getattr(stage.models.causal.config.get_text_config(), "hidden_size", 0)
-    return choose_matmul_precision(stage.recipe.model, width, stage.models.device)
+    recipe = stage.recipe
+    uses_vllm = recipe.common.local_engine == "vllm" or bool(recipe.vllm_servers)
+    return choose_matmul_precision(recipe.model, width, stage.models.device, uses_vllm=uses_vllm)
 
 
 def _remove_empty_run(directory: RunDirectory) -> None:
     """Remove a run that failed before its first step, so that the corrected command can use the same name."""
-    names = [directory.log.name, directory.manifest.name, directory.recipe.name, directory.calibration.name]
+    names = [directory.log.name, directory.manifest.name, directory.recipe.name, directory.calibration.name, LIST_NAME]
     folders = (own_base.FOLDER_NAME, reference.FOLDER_NAME, directory.snapshots.name)
     if all(entry.name in (*names, *folders) or entry.name.startswith(".") for entry in directory.path.iterdir()):
         with contextlib.suppress(OSError):  # A pipeline's marker remains, and so does an open lock file on Windows.

@@ -26,6 +26,8 @@ MIN_REMEMBERED_BYTES = 1 << 26
 """The hash of a file of at least this size is kept in the user's cache."""
 SETTLING_SECONDS = 2.0
 """A file system may give two changes within this time the same timestamp."""
+UNUSED_DAYS = 30
+"""Cached data and images expire when they have not been used for this many days."""
 
 
 def refuse_overwrite(path: Path, option: str = "--out", *, is_own: Callable[[Path], bool] | None = None) -> None:
@@ -199,6 +201,17 @@ def combine_hashes(hashes: Mapping[str, str]) -> str:
     """Return one hash for several files, given the hash of each by its name."""
     lines = "".join(f"{name}\0{hashes[name]}\n" for name in sorted(hashes))
     return hashlib.sha256(lines.encode("utf-8", "surrogateescape")).hexdigest()
+
+
+def list_unused(folder: Path, suffix: str = "") -> list[Path]:
+    """Return the expired files of a cache folder. Whoever uses such a file must update its modification time."""
+    expiry = time.time() - UNUSED_DAYS * 86400
+    unused: list[Path] = []
+    for path in folder.glob(f"*{suffix}"):
+        with suppress(OSError):  # Another process may have deleted it.
+            if path.stat().st_mtime < expiry and path.is_file():
+                unused.append(path)
+    return unused
 
 
 def get_cache_folder(name: str) -> Path:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import io
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from pathlib import Path, PurePosixPath
 
 from fairlead.data.sources.containers import Container, open_container
@@ -22,6 +23,8 @@ SKIPPED_FILES_NOTE = "files skipped"
 """The prefix of the notes that count the files that were not read."""
 _DOCUMENTATION = re.compile(r"(\w+[-_])?(licen[cs]e|readme|copying|notice|changelog)\b", re.IGNORECASE)
 _REVIEW = re.compile(r"(?:.*/)?(pos|neg|unsup)/[^/]+\.txt")
+_LABELLED_PLACE = re.compile(r"(?:^|[/\\:])(?:pos|neg|unsup)[/\\][^/\\]+\.txt$|\.(?:pos|neg):\d+$")
+"""The place of a review, or of a line in a file such as `reviews.pos`."""
 _RATING = re.compile(r"\d+_(\d+)")
 _LABELS = {"pos": 1, "neg": 0}
 
@@ -63,6 +66,23 @@ def container_rows(
                 yield row
     if is_empty:
         raise DataError(f"{source} contains no rows", "check that its files were written completely")
+
+
+def interleave_labels(rows: Iterator[Row]) -> Iterator[Row]:
+    """Mix the labels of a source that has a folder or file for each, so that its first rows have all of them.
+
+    Such a source is read to its end first. Any other keeps its order, and is streamed.
+    """
+    by_label: defaultdict[object, list[Row]] = defaultdict(list)
+    for row in rows:
+        if not by_label and not _LABELLED_PLACE.search(row.place):
+            yield row
+            yield from rows
+            return
+        by_label[row.data.get("label")].append(row)
+
+    placed = [(index / len(group), row) for group in by_label.values() for index, row in enumerate(group)]
+    yield from (row for _, row in sorted(placed, key=itemgetter(0)))
 
 
 def list_data_files(folder: Path) -> list[str]:

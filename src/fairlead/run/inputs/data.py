@@ -106,6 +106,8 @@ class PythonInputs:
     """Whether the rows of one conversation may be in both splits. A manifest may say that they are."""
     guards_heldout: bool = True
     """Whether variants of a prompt, and the prompts of earlier runs, affect the split. A manifest may say otherwise."""
+    interleaves_labels: bool = True
+    """Whether `data.limit` takes rows from both of the folders pos and neg. A manifest may say otherwise."""
     heldout_hashes: Collection[str] | None = None
     """The prompts that the run has held out since its start. If this is None, they are chosen by the seed."""
     callbacks: Sequence[Any] = ()
@@ -142,6 +144,7 @@ def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> Python
         audits_labels=manifest.get("audits_labels", True),
         divides_conversations=manifest.get("divides_conversations", False),
         guards_heldout=inputs.guards_heldout and manifest.get("guards_heldout", not manifest),
+        interleaves_labels=manifest.get("interleaves_labels", not manifest),
         heldout_hashes=manifest.get("heldout_prompts", inputs.heldout_hashes),
     )
 
@@ -305,6 +308,7 @@ def _load_source(
 ) -> tuple[Sequence[Any], Counts]:
     min_score = data.min_score if record in (Demonstration, Labelled) else None  # The other records do not use it.
     options = {"audited": given.audits_labels, "min_score": min_score, **data.reading_options, **selection}
+    options["interleaves_labels"] = given.interleaves_labels
     cache = find_data_cache(data.cache)
 
     def load() -> tuple[Sequence[Any], Counts]:
@@ -330,6 +334,21 @@ def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:
     folders = [prepare_in_cache(kind, path) for path in ([paths] if isinstance(paths, str) else paths)]
     path = folders[0] if isinstance(paths, str) else tuple(folders)
     return recipe.model_copy(update={"data": recipe.data.model_copy(update={"path": path, "prepare": None})})
+
+
+def require_model_and_data(recipe: Recipe, given: PythonInputs) -> None:
+    """Raise ConfigError if a run lacks its model or its data, before the other one is downloaded."""
+    has_environment = "environment_factory" in given.objects or bool(recipe.common.environment_factory)
+    examples: dict[str, str] = {}
+    if given.model is None and recipe.model.path is None and recipe.model.scratch is None:
+        examples["model.path"] = "a run, a folder or a Hub ID"
+    if given.data is None and recipe.data.path is None and not (given.splits or has_environment):
+        examples["data.path"] = "a file, a folder or a Hub ID"
+    if examples:
+        raise ConfigError(
+            f"{' and '.join(examples)} {'are' if len(examples) > 1 else 'is'} required, but not given",
+            hint="; ".join(f"set {key} to {example}" for key, example in examples.items()),
+        )
 
 
 def require_prepared(path: str) -> None:

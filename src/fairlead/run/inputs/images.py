@@ -6,6 +6,7 @@ import hashlib
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
@@ -15,6 +16,7 @@ from fairlead.errors import ConfigError, DataError
 from fairlead.images.markers import list_digests, to_marker
 from fairlead.images.problems import list_problems
 from fairlead.images.processor import CPU_SIZE, SIZE_KEY, ImageProcessor, choose_image_size, open_processor
+from fairlead.images.retention import keep_for_run, remove_unused_images
 from fairlead.images.rows import describe_origin
 from fairlead.images.store import read_size
 from fairlead.models.architecture import get_max_positions, get_text_prefix, list_other_modalities
@@ -23,6 +25,8 @@ from fairlead.types import Record, Text
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+    from fairlead.algorithms.shared.context import RunContext
 
 _COORDINATES = re.compile(r"bbox|(?:box|point)_2d|<\|?box|<points? |[\[(]\d+(?:\)?, ?\(?\d+){3}[\])]")
 PIXEL_MODEL_TYPES = ("qwen2_5_vl",)
@@ -37,6 +41,13 @@ def fingerprint_images(digests: Sequence[str]) -> dict[str, dict[str, str]]:
     """Return the manifest's entry, because an image can change while the data file that names it does not."""
     sha256 = hashlib.sha256("".join(digests).encode()).hexdigest()
     return {"images": {"path": "the images of the data", "sha256": sha256}} if digests else {}
+
+
+def update_image_cache(stage: RunContext) -> None:
+    """Keep the run's images for as long as the run exists, and delete those that have expired."""
+    if stage.models.images is not None:
+        keep_for_run(stage.folder, list_images(chain(stage.records, stage.eval_records)))
+    remove_unused_images()
 
 
 def refuse_unsupported(recipe: Recipe, *, has_tools: bool) -> None:

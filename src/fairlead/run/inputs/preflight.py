@@ -60,7 +60,8 @@ def require_local_inputs(resolved: ResolvedRecipe) -> None:
         try:
             for path in paths:
                 section = data.model_copy(update=first_rows | {"path": path, "filter": FilterSection()})
-                load_splits(recipe.model_copy(update={"data": section}), record, PythonInputs())
+                inputs = PythonInputs(interleaves_labels=False)  # That would read every file.
+                load_splits(recipe.model_copy(update={"data": section}), record, inputs)
         except FairleadError:  # Some labels are unambiguous only in the whole file, so that decides.
             load_splits(recipe, record, PythonInputs())
     require_local_models(recipe)
