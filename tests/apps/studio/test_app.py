@@ -163,8 +163,9 @@ def test_password_users_can_label_but_cannot_use_other_endpoints(
                          ("GET", "/report"), ("GET", "/api/chats"), ("POST", "/api/upload"), ("GET", "/api/backup"),
                          ("GET", "/api/run/log"), ("GET", "/api/compare"), ("POST", "/api/align")):  # fmt: skip
         assert bob.request(method, path, json={}).status_code == 403, path
-    forged = bob.cookies["fairlead"].strip('"').rpartition(".")[0] + "." + "0" * 64
-    stranger = TestClient(client.app, base_url="http://localhost:8321", cookies={"fairlead": forged})
+    ((cookie_name, cookie),) = bob.cookies.items()
+    forged = cookie.rpartition(".")[0] + "." + "0" * 64
+    stranger = TestClient(client.app, base_url="http://localhost:8321", cookies={cookie_name: forged})
     assert stranger.get("/api/tasks").status_code == 401
     for name in ("bob", " Bob "):
         assert "already a labeller" in client.post("/api/people", json={"name": name, "password": "another one"}).text

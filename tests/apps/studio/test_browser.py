@@ -102,7 +102,7 @@ def test_labels_from_the_browser_train_a_model_with_the_same_preference(browser:
 
 
 @pytest.mark.slow
-def test_one_key_selects_the_better_response_in_a_chat(browser: Any, studio: Studio, runs: Runs) -> None:
+def test_a_key_selects_the_better_response_in_a_chat(browser: Any, studio: Studio, runs: Runs) -> None:
     shutil.copytree(runs.policy, studio.folder / "policy")
     page = open_page(browser, studio, "ann")
     page.goto(f"{studio.address.partition('?')[0]}#/chat")
@@ -112,9 +112,10 @@ def test_one_key_selects_the_better_response_in_a_chat(browser: Any, studio: Stu
     page.keyboard.press("Enter")
     page.wait_for_selector("text=This one is better", timeout=60_000)
     assert "reward" not in page.locator(".answers").inner_text()  # It would bias the labeller.
+    page.keyboard.press("Escape")
     page.keyboard.press("2")
     page.wait_for_selector(".answer:nth-child(2).chosen")
-    assert page.locator(".answer .small").first.inner_text().startswith("reference · ")
+    assert "reference · " in page.locator(".answers").inner_text()
     assert "reward" in page.locator(".answers").inner_text()
     page.wait_for_selector("[aria-label=Message]:focus")
     page.keyboard.type("And milk?")

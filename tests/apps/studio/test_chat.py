@@ -101,8 +101,9 @@ def test_a_choice_is_one_label_and_a_backup_keeps_its_truncated_response(tmp_pat
 
     monkeypatch.setattr(chat.ChatWorker, "answer", respond)
     owner = Owner(tmp_path)
-    name = ask(owner, other="other")[0]
-    assert owner.post("chat/choose", id=name, person="ann", exchange=0, choice=0) is None
+    name, exchange = ask(owner, other="other")
+    truncated = [each["finished"] for each in exchange["responses"]].index(False)
+    assert owner.post("chat/choose", id=name, person="ann", exchange=0, choice=truncated) is None
     assert "another window" in owner.post("chat/choose", id=name, person="ann", exchange=0, choice=1)["error"]
 
     (tmp_path / "backup/labels").mkdir(parents=True)

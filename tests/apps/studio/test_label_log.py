@@ -92,6 +92,13 @@ class Labelling(RuleBasedStateMachine):
         else:
             assert shown is None
 
+    @rule(person=ANSWER["person"], depth=st.integers(1, 3))
+    def undo_and_redo(self, person, depth):
+        for _ in range(depth := min(depth, len(self.earlier[person]))):
+            self.labels.undo(self.task, person)
+        for _ in range(depth):
+            self.labels.redo(self.task, person)
+
     @rule(name=st.sampled_from(["tea", "chai", "cha"]))
     def rename(self, name):
         self.labels.rename(self.task, name)

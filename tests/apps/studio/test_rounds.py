@@ -142,7 +142,7 @@ def test_a_task_of_the_previous_release_gets_the_prompts_of_its_file_or_new_ones
     for name in ("kept", "lost"):
         labels.create(name)
         labels.add(name, [("one", [{"text": "a"}, {"text": "b"}])])
-        labels.vote(name, *labels.list_ids(name), "me", 0, [0, 1])
+        labels.vote(name, *labels.read_comparisons(name), "me", 0, [0, 1])
         labels.write_note(name, "generation", [str(tmp_path / f"{name}.jsonl"), ["data.columns={prompt: ask}"]])
     owner = Owner(tmp_path)
     assert (labels.read_prompts("kept"), labels.read_prompts("lost")) == (["one", "two"], [])

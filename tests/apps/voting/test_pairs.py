@@ -79,7 +79,7 @@ def test_new_prompts_continue_the_test_without_those_that_were_trained_or_voted_
     assert "respond to" not in repeated.stderr
     assert (read_verdict(run).votes.result, read_verdict(run).votes.wins) == (Result.IMPROVED, 7)
 
-    (stored,) = (run / "votes").glob("*.json")
+    (stored,) = (run / "votes").glob("*.sqlite")
     stored.unlink()
     with pytest.raises(ConfigError, match="num_prompts"):
         run_command(*command, "--num-prompts", "0")

@@ -114,7 +114,7 @@ def test_mistakes_are_reported_with_the_option_or_the_file(tmp_path):
     with pytest.raises(RunError, match="missing"):
         CliRunner().invoke(app, ["compare", str(tmp_path / "missing"), "--vote"], catch_exceptions=False)
 
-    (stored,) = (file.run / "votes").glob("*.json")
+    (stored,) = (file.run / "votes").glob("*.sqlite")
     stored.write_text('{"pairs": 1}')
     with pytest.raises(RunError, match=stored.name):
         vote(file)

@@ -10,13 +10,13 @@ import pytest
 
 from fairlead.results.report.charts import (
     Series,
-    downsample,
     group_metrics,
     plot_changes,
     plot_curves,
     running_mean,
     scatter,
 )
+from fairlead.results.report.thinning import downsample
 
 
 def test_downsampling_keeps_both_ends_and_a_spike():

@@ -3,6 +3,7 @@
 import json
 import shutil
 import sys
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -88,8 +89,8 @@ def test_the_votes_and_scores_of_version_0_6_stay_with_their_model():
     vote_for(write_votable_run(run, build_pairs(20)), OLD)
 
     # That version named a ballot after the weights, and stored no fingerprints.
-    (ballot_file,) = run.glob("votes/*.json")
-    ballot = json.loads(ballot_file.read_bytes())
+    ballot = asdict(BallotFile(run).read())
+    (ballot_file,) = run.glob("votes/*.sqlite")
     ballot_file.unlink()
     del ballot["result"]
     (run / f"votes/{weights_sha256(run / 'model')[:16]}.json").write_text(json.dumps(ballot))

@@ -1,17 +1,18 @@
-"""Accounts for labellers on other machines.
+"""Accounts for labellers on other machines, and the sessions of labellers and of the owner.
 
-Cookies are signed with the studio's token and the password hash. No sessions are stored, and changing a password
-invalidates the old cookies.
+A session is a cookie that is signed with the studio's token and the password hash, so changing either one ends it.
+Only the sessions that were signed out are stored, which lets the owner open a studio on a read-only disk.
 """
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import hmac
 import json
+import os
 import secrets
 import threading
+import time
 from pathlib import Path
 
 from fairlead.errors import ConfigError
@@ -21,6 +22,9 @@ MIN_PASSWORD_LENGTH = 8
 """The minimum length of a password."""
 MAX_NAME_LENGTH = 80
 """The maximum length of a name."""
+SESSION_SECONDS = 30 * 24 * 3600
+OWNER = ""
+"""The name in the owner's sessions. No account can have it."""
 
 
 class Accounts:
@@ -30,15 +34,22 @@ class Accounts:
         self._file = file
         self._token = token
         self._lock = threading.Lock()
+        self._signed_out = file.with_name("signed-out")
+        # A browser sends a host's cookies to all its ports, so each folder's studio needs a name of its own.
+        self.cookie_name = f"fairlead-{hashlib.sha256(os.fsencode(file.resolve())).hexdigest()[:12]}"
 
     def names(self) -> list[str]:
         return sorted(self._read())
+
+    def find(self, name: str) -> str | None:
+        """Return the name of the account that differs from ``name`` at most in case."""
+        return next((other for other in self._read() if other.casefold() == name.strip().casefold()), None)
 
     def add(self, name: str, password: str) -> None:
         """Create an account. Raises ConfigError if the name is invalid or taken, or if the password is too short."""
         name = validate_name(name)
         with self._lock:
-            if taken := next((other for other in self._read() if other.casefold() == name.casefold()), None):
+            if taken := self.find(name):
                 raise ConfigError(f"there is already a labeller named {taken}", hint="use another name")
             self._set_password(name, password)
 
@@ -61,25 +72,37 @@ class Accounts:
         with self._lock:
             self._write({other: account for other, account in self._read().items() if other != name})
 
-    def cookie(self, name: str, password: str) -> str | None:
-        """Return a signed cookie if the password is correct, and None otherwise."""
-        account = self._read().get(name.strip(), {"salt": "", "hash": ""})  # Hash anyway: timing must not leak names.
+    def sign_in(self, name: str, password: str) -> str | None:
+        """Return the cookie of a new session if the password is correct, and None otherwise."""
+        name = name if name in self._read() else self.find(name) or OWNER
+        account = self._read().get(name, {"salt": "", "hash": ""})  # Hash anyway: timing must not leak names.
         if not hmac.compare_digest(_hash_password(password, account["salt"]), account["hash"]):
             return None
-        return f"{base64.urlsafe_b64encode(name.strip().encode()).decode()}.{self._sign(name.strip())}"
+        return self.start_session(name)
+
+    def start_session(self, name: str) -> str:
+        session = f"{name.encode().hex()}.{int(time.time()) + SESSION_SECONDS}.{secrets.token_hex(16)}"
+        return f"{session}.{self._sign(session, name)}"
+
+    def sign_out(self, cookie: str) -> None:
+        """End a session, so that no copy of its cookie works either."""
+        if self.name_of(cookie) is not None:
+            write_private(self._signed_out / cookie.rpartition(".")[2], "")
 
     def name_of(self, cookie: str) -> str | None:
-        """Return the name of the account that a cookie belongs to, or None if the cookie is invalid."""
-        encoded, _, signature = cookie.partition(".")
+        """Return the account that a cookie belongs to, `OWNER`, or None if its session is invalid or has ended."""
+        session, _, signature = cookie.rpartition(".")
         try:
-            name = base64.urlsafe_b64decode(encoded).decode()
+            encoded, end, _ = session.split(".")
+            name, has_expired = bytes.fromhex(encoded).decode(), int(end) < time.time()
         except ValueError:
             return None
-        is_valid = hmac.compare_digest(signature.encode(), self._sign(name).encode())
-        return name if is_valid and name in self._read() else None
+        if has_expired or not hmac.compare_digest(signature.encode(), self._sign(session, name).encode()):
+            return None
+        return None if (self._signed_out / signature).exists() else name
 
-    def _sign(self, name: str) -> str:
-        payload = json.dumps([name, self._read().get(name, {}).get("hash")])
+    def _sign(self, session: str, name: str) -> str:
+        payload = json.dumps([session, self._read().get(name, {}).get("hash")])
         return hmac.new(self._token.encode(), payload.encode(), "sha256").hexdigest()
 
     def _read(self) -> dict[str, dict[str, str]]:

@@ -17,7 +17,7 @@ from fairlead.apps.studio.workspace import RUN_JOB, Workspace
 from fairlead.config.files import parse_override
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.results.diagnostics.callers import Caller, Command, format_fix
-from fairlead.results.diagnostics.outcome import read_verdict
+from fairlead.results.diagnostics.outcome import Result, read_verdict
 from fairlead.results.diagnostics.remedies import RunSettings, needs_python
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.report.alarm_rows import get_alarm_details, get_alarm_title
@@ -65,6 +65,9 @@ def list_advice(run: Path) -> dict[str, Advice]:
     if verdict.limit:
         with suppress(FairleadError):
             offer("limit", "Train again and move further", caller.repeat(RunSettings.of(read_run(stage)).speed_up()))
+    if verdict.result is Result.SPECIALISED:
+        with suppress(FairleadError):
+            offer("retain", "Train again and keep more skills", caller.repeat(RunSettings.of(read_run(stage)).retain()))
     for alarm in iter_rows(run / "alarms.jsonl"):
         with suppress(FairleadError):
             if fix := _parse_settings(shlex.split(get_alarm_details(alarm)["fix"])):

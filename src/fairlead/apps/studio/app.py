@@ -45,10 +45,10 @@ def create_app(folder: Path, token: str, hosts: Sequence[str], *, device: str = 
         get("/api/me", lambda query: {"name": query["account"], "uploads": uploads}),
         *_list_account_routes(people, workspace.labels),
         *RunRoutes(workspace).list_routes(),
-        *LabelRoutes(workspace).list_routes(),
+        *LabelRoutes(workspace, people).list_routes(),
         *TaskRoutes(workspace).list_routes(),
         *VoteRoutes(workspace).list_routes(),
-        *Conversations(workspace, device).list_routes(),
+        *Conversations(workspace, people, device).list_routes(),
         Mount("/static", StaticFiles(directory=STATIC)),
     ]
 
@@ -60,14 +60,14 @@ def create_app(folder: Path, token: str, hosts: Sequence[str], *, device: str = 
     app = Starlette(routes=routes)
     for error_type in (FairleadError, ValueError, KeyError):
         app.add_exception_handler(error_type, report_error)
-    app.add_exception_handler(sqlite3.OperationalError, _report_database_error)
+    app.add_exception_handler(sqlite3.DatabaseError, _report_database_error)
     app.add_middleware(AuthMiddleware, token=token, hosts=hosts, people=people)
     app.add_middleware(RequestSizeMiddleware)
     return app
 
 
 async def _report_database_error(_: Request, error: Exception) -> JSONResponse:
-    hint = "check that the studio's disk has room and that its folder is writable, and try again"
+    hint = "check that the studio's disk has room, that its folder is writable and that the file is complete"
     return JSONResponse({"error": f"the label database cannot be used: {error}\nhint: {hint}"}, 503)
 
 

@@ -15,10 +15,8 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fairlead.apps.studio.accounts import Accounts
+from fairlead.apps.studio.accounts import OWNER, SESSION_SECONDS, Accounts
 
-COOKIE = "fairlead"
-MONTH = 30 * 24 * 3600
 CONTENT_SECURITY_POLICY = (
     "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"
 )
@@ -31,7 +29,7 @@ HEADERS = {
 """With the policy `no-referrer`, browsers would submit the sign-in form with `Origin: null`, which is rejected."""
 LABELLER_ROUTES = {
     "GET": ("/", "/api/me", "/api/tasks", "/api/task", "/api/quality", "/api/history"),
-    "POST": ("/api/next", "/api/vote", "/api/undo"),
+    "POST": ("/api/next", "/api/draft", "/api/vote", "/api/rewrite", "/api/undo", "/api/redo"),
 }
 """The routes that labellers may use."""
 PUBLIC_PREFIXES = ("/style.css", "/static/")
@@ -81,19 +79,20 @@ class AuthMiddleware:
         if origin is not None and urlsplit(origin).netloc != host:
             return JSONResponse({"error": "the studio does not accept cross-origin requests"}, 403)
         path = request.url.path
-        cookie = request.cookies.get(COOKIE, "")
+        cookie = request.cookies.get(self._people.cookie_name, "")
         if path == "/" and self._is_token(request.query_params.get("token", "")):
-            return _redirect_with_cookie(self._token)
+            return self._redirect_with_cookie(self._people.start_session(OWNER))
         if path == "/enter" and request.method == "POST":
             return await self._sign_in(request)
         if path == "/leave" and request.method == "POST":
+            self._people.sign_out(cookie)
             response = RedirectResponse("/", 303)
-            response.delete_cookie(COOKIE, httponly=True, samesite="strict")
+            response.delete_cookie(self._people.cookie_name, httponly=True, samesite="strict")
             return response
-        request.scope["person"] = None
-        if path.startswith(PUBLIC_PREFIXES) or self._is_token(cookie):
+        name = self._people.name_of(cookie)
+        request.scope["person"] = name or None
+        if path.startswith(PUBLIC_PREFIXES) or name == OWNER:
             return None
-        request.scope["person"] = name = self._people.name_of(cookie)
         if name is None:
             return HTMLResponse(
                 SIGN_IN_PAGE.format("Sign in to start labelling.") if self._people.names() else TOKEN_PAGE, 401
@@ -107,16 +106,15 @@ class AuthMiddleware:
         fields = parse_qs((await request.body()).decode("utf-8", "replace"))
         name, password = (fields.get(field, [""])[0] for field in ("name", "password"))
         async with self._sign_in_lock:
-            if cookie := await run_in_threadpool(self._people.cookie, name, password):
-                return _redirect_with_cookie(cookie)
+            if cookie := await run_in_threadpool(self._people.sign_in, name, password):
+                return self._redirect_with_cookie(cookie)
             await asyncio.sleep(PAUSE)
         return HTMLResponse(SIGN_IN_PAGE.format("The name or the password is incorrect."), 401)
 
     def _is_token(self, token: str) -> bool:
         return hmac.compare_digest(token.encode(), self._token.encode())
 
-
-def _redirect_with_cookie(cookie: str) -> Response:
-    response = RedirectResponse("/", 303)
-    response.set_cookie(COOKIE, cookie, httponly=True, samesite="strict", max_age=MONTH)
-    return response
+    def _redirect_with_cookie(self, cookie: str) -> Response:
+        response = RedirectResponse("/", 303)
+        response.set_cookie(self._people.cookie_name, cookie, httponly=True, samesite="strict", max_age=SESSION_SECONDS)
+        return response

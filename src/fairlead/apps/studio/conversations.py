@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import random
 import re
 import secrets
 import threading
@@ -14,30 +16,34 @@ from typing import Any
 
 from starlette.routing import Route
 
+from fairlead.apps.studio.accounts import Accounts
 from fairlead.apps.studio.chat import ChatWorker
-from fairlead.apps.studio.label_routes import get_person
+from fairlead.apps.studio.label_routes import get_author
 from fairlead.apps.studio.markup import render_markdown, show_exactly
 from fairlead.apps.studio.routing import Fields, get, post
-from fairlead.apps.studio.workspace import Workspace
+from fairlead.apps.studio.workspace import CHAT_TASK, Workspace
 from fairlead.data.comparisons import build_answer
-from fairlead.data.sources.labels import SKIP, Kind
+from fairlead.data.sources.labels import SKIP, TIE, Kind
 from fairlead.errors import ConfigError
 from fairlead.results.report.run_files import read_json
 from fairlead.utils.files import atomic_write
 
-TASK = "chat"
-"""The labelling task that receives the choices between two responses."""
 DEFAULT_SETTINGS = {"model": "", "other": "", "reward": "", "system": "", "temperature": "", "max_new_tokens": "256"}
 """The fields of the page's form, as text."""
 
 Exchange = dict[str, Any]
-"""The `messages` that were sent, the `responses`, and possibly the index of the `chosen` one or an `error`."""
+"""The `messages` that were sent, the `responses` in random order, and possibly an `error`.
+
+After a choice, it has the index of the `chosen` response or "tie", and the `label` as its person and its ID.
+`blind_since` is the time at which the responses were complete, until a choice reveals their models.
+"""
 
 
 class Conversations:
-    """The routes of the Chat page. A conversation has its `settings` and its `exchanges`."""
+    """The routes of the Chat page. A conversation has its `settings`, its `exchanges` and possibly a `draft`."""
 
-    def __init__(self, workspace: Workspace, device: str) -> None:
+    def __init__(self, workspace: Workspace, accounts: Accounts, device: str) -> None:
+        self._accounts = accounts
         self._workspace = workspace
         self._folder = workspace.private_folder / "conversations"
         self._worker = ChatWorker(device)
@@ -51,9 +57,11 @@ class Conversations:
             post("/api/chats", self.create),
             get("/api/chat", self.read),
             post("/api/chat/settings", self.change_settings),
+            post("/api/chat/draft", self.save_draft),
             post("/api/chat/send", self.send),
             post("/api/chat/stop", self.stop),
             post("/api/chat/choose", self.choose),
+            post("/api/chat/undo", self.undo),
             post("/api/chat/delete", self.delete),
         ]
 
@@ -80,6 +88,14 @@ class Conversations:
             conversation = self._read(fields["id"])
             if live := self._live.get(fields["id"]):
                 conversation["exchanges"][-1] = json.loads(json.dumps(live[0]))
+        for exchange in conversation["exchanges"][-1:]:
+            exchange["awaits_choice"] = live is None and _awaits_choice(exchange)
+            # A name, a reward, a number of tokens or the pace at which a text appears would all reveal the model.
+            if live is not None and len(exchange["responses"]) > 1:
+                exchange["responses"] = [{"text": "", "finished": False} for _ in exchange["responses"]]
+            elif exchange["awaits_choice"]:
+                kept = ("text", "finished", "done")
+                exchange["responses"] = [{key: each.get(key) for key in kept} for each in exchange["responses"]]
         for exchange in conversation["exchanges"]:
             for response in exchange["responses"]:
                 response["plain"] = show_exactly(response["text"])
@@ -91,6 +107,10 @@ class Conversations:
         with self._edit(body["id"]) as conversation:
             conversation["settings"] |= _pick_settings(body)
 
+    def save_draft(self, body: Fields) -> None:
+        with self._edit(body["id"]) as conversation:
+            conversation["draft"] = str(body["text"])
+
     def send(self, body: Fields) -> None:
         """Store a message at once. Its responses are generated even if the page is closed."""
         name = body["id"]
@@ -101,35 +121,43 @@ class Conversations:
                 settings = conversation["settings"] = conversation["settings"] | _pick_settings(body)
                 if not (models := [each for key in ("model", "other") if (each := settings[key].strip())]):
                     raise ConfigError("no model is named", hint="enter the name of a run, a path or a Hub ID")
-                sampling = {
-                    "temperature": float(settings["temperature"]) if settings["temperature"] else None,
-                    "max_new_tokens": int(settings["max_new_tokens"] or DEFAULT_SETTINGS["max_new_tokens"]),
-                    "seed": secrets.randbelow(2**30),
-                }
+                sampling = _parse_sampling(settings)
+                paths = list(map(self._workspace.resolve_model, models))
+                responses = [{"model": model, "text": "", "finished": False} for model in models]
                 exchange = {
                     "messages": _build_messages(settings["system"], conversation["exchanges"], body["text"]),
-                    "responses": [{"model": model, "text": "", "finished": False} for model in models],
+                    "responses": random.SystemRandom().sample(responses, len(responses)),
                 }
                 conversation["exchanges"].append(exchange)
             self._live[name] = exchange, threading.Event()
-        threading.Thread(target=self._respond, args=(name, sampling, settings["reward"].strip()), daemon=True).start()
+        arguments = name, paths, responses, sampling, self._workspace.resolve_model(settings["reward"].strip())
+        threading.Thread(target=self._respond, args=arguments, daemon=True).start()
 
-    def _respond(self, name: str, sampling: Mapping[str, Any], reward: str) -> None:
+    def _respond(
+        self,
+        name: str,
+        models: Sequence[str],
+        responses: list[dict[str, Any]],
+        sampling: Mapping[str, Any],
+        reward: str,
+    ) -> None:
+        """``responses`` are those of the live exchange, in the order of the ``models``."""
         exchange, is_stopped = self._live[name]
-        resolve = self._workspace.resolve_model
-        models = [resolve(response["model"]) for response in exchange["responses"]]
         try:
-            with closing(self._worker.answer(models, exchange["messages"], sampling, resolve(reward))) as events:
+            with closing(self._worker.answer(models, exchange["messages"], sampling, reward)) as events:
                 for event in events:
                     with self._lock:
-                        (exchange if "error" in event else exchange["responses"][event.pop("at")]).update(event)
+                        if "error" in event:
+                            exchange["error"] = self._workspace.list_own_runs(event["error"])
+                        else:
+                            responses[event.pop("at")].update(event)
                     if is_stopped.is_set():
                         break
         finally:
             with self._lock:
                 del self._live[name]
                 with self._edit(name) as conversation:
-                    conversation["exchanges"][-1] = exchange
+                    conversation["exchanges"][-1] = exchange | {"blind_since": time.time()}
 
     def stop(self, body: Fields) -> None:
         if live := self._live.get(body["id"]):
@@ -138,26 +166,48 @@ class Conversations:
     def choose(self, body: Fields) -> None:
         """Store the choice between the two responses of an `exchange` as a label."""
         labels = self._workspace.labels
-        person = get_person(body)
+        person = get_author(body, self._accounts)
         with self._edit(body["id"]) as conversation, labels.transaction():
-            exchanges = conversation["exchanges"]
-            if body["id"] in self._live or body["exchange"] != len(exchanges) - 1 or "chosen" in exchanges[-1]:
-                raise ConfigError("the conversation has moved on in another window", hint="reload the page")
-            exchange = exchanges[-1]
+            exchange = self._get_last_exchange(conversation, body)
+            if not _awaits_choice(exchange):
+                raise ConfigError("these responses are identical, or were judged in another window", "reload the page")
+            if body["choice"] not in (0, 1, TIE):
+                raise ConfigError(f"invalid choice {body['choice']!r}", hint="use 0, 1 or tie")
             turns = exchange["messages"]
             responses = [
                 build_answer(row["text"], row["finished"], model=row["model"]) for row in exchange["responses"]
             ]
 
-            if (task := labels.find_present_name(TASK)) is None:
-                labels.create(task := TASK, "Responses to your own messages on the Chat page.")
+            if (task := labels.find_present_name(CHAT_TASK)) is None:
+                labels.create(task := CHAT_TASK, "Responses to your own messages on the Chat page.")
             labels.write_note(task, "is_deleted", False)
             labels.add(task, [(turns, responses)])
             item, order = labels.find(task, turns, [response["text"] for response in responses])
-            earlier = [label.action.choice for label in labels.read_labels(task, person) if label.action.item == item]
-            kind = Kind.LABEL if not earlier else Kind.CORRECTION if earlier == [SKIP] else Kind.REPEAT
-            labels.vote(task, item, person, body["choice"], order, kind=kind)
-            exchange["chosen"] = body["choice"]
+            earlier = labels.find_label(task, person, item)
+            kind = Kind.LABEL if earlier is None else Kind.CORRECTION if earlier.action.choice == SKIP else Kind.REPEAT
+
+            # Only a blind choice has a duration. `list_standings` leaves out the others.
+            seconds = time.time() - exchange.pop("blind_since") if "blind_since" in exchange else None
+            action = labels.vote(task, item, person, body["choice"], order, kind=kind, seconds=seconds)
+            exchange |= {"chosen": body["choice"], "label": [person, action]}
+
+    def undo(self, body: Fields) -> None:
+        """Withdraw the choice on the last exchange."""
+        labels = self._workspace.labels
+        with self._edit(body["id"]) as conversation:
+            exchange = self._get_last_exchange(conversation, body)
+            if "label" not in exchange:
+                raise ConfigError("there is no choice to undo", hint="reload the page")
+            person, action = exchange.pop("label")
+            person = get_author({**body, "person": person}, self._accounts)
+            labels.withdraw(labels.find_task(CHAT_TASK, may_be_deleted=True), person, action)
+            del exchange["chosen"]
+
+    def _get_last_exchange(self, conversation: Mapping[str, Any], body: Fields) -> Exchange:
+        exchanges = conversation["exchanges"]
+        if body["id"] in self._live or not exchanges or body["exchange"] != len(exchanges) - 1:
+            raise ConfigError("the conversation has moved on in another window", hint="reload the page")
+        return exchanges[-1]
 
     def delete(self, body: Fields) -> None:
         with self._lock:
@@ -191,6 +241,31 @@ def _pick_settings(body: Fields) -> dict[str, str]:
     return {key: str(value) for key, value in (body.get("settings") or {}).items() if key in DEFAULT_SETTINGS}
 
 
+def _parse_sampling(settings: Mapping[str, str]) -> dict[str, Any]:
+    """A browser's number field also accepts forms such as 1e2."""
+
+    def parse(text: str) -> float:
+        try:
+            return float(text)
+        except ValueError:
+            return math.nan
+
+    temperature = parse(settings["temperature"]) if settings["temperature"] else None
+    if temperature is not None and not 0 <= temperature < math.inf:
+        raise ConfigError(f"invalid temperature {settings['temperature']!r}", hint="enter a number of 0 or more")
+    limit = parse(settings["max_new_tokens"] or DEFAULT_SETTINGS["max_new_tokens"])
+    if not (limit >= 1 and limit.is_integer()):
+        hint = "enter a whole number of 1 or more"
+        raise ConfigError(f"invalid number of new tokens {settings['max_new_tokens']!r}", hint)
+    return {"temperature": temperature, "max_new_tokens": int(limit), "seed": secrets.randbelow(2**30)}
+
+
+def _awaits_choice(exchange: Exchange) -> bool:
+    responses = exchange["responses"]
+    have_responded = all(each.get("done") or each["text"] for each in responses)
+    return "chosen" not in exchange and have_responded and len({each["text"] for each in responses}) > 1
+
+
 def _get_title(exchanges: Sequence[Exchange]) -> str | None:
     return exchanges[0]["messages"][-1]["content"][:60] if exchanges else None
 
@@ -199,7 +274,7 @@ def _build_messages(system: str, exchanges: Sequence[Exchange], text: str) -> li
     """The conversation continues with the chosen response of each exchange, or else with the first one."""
     messages = [{"role": "system", "content": system.strip()}] if system.strip() else []
     for exchange in exchanges:
-        response = exchange["responses"][exchange.get("chosen", 0)]
+        response = exchange["responses"][1 if exchange.get("chosen") == 1 else 0]
         if response["text"] or response.get("done"):  # A template may refuse two questions in a row.
             messages += [exchange["messages"][-1], {"role": "assistant", "content": response["text"]}]
     return [*messages, {"role": "user", "content": text}]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
 from string import ascii_lowercase
 from typing import Any
 
+from fairlead.apps.studio.model_columns import find_model_columns, name_models
 from fairlead.data.columns.sample import has_content
 from fairlead.data.columns.usage import UNUSED
 from fairlead.data.columns.wording import describe_columns, describe_doubts
@@ -99,6 +100,13 @@ def load_comparisons(data: DataChoice) -> tuple[Sequence[Comparison], Counts]:
             hint="name one or two models that generate them, or choose the columns that have them",
         ) from error
 
+    rows = [row.data for row in read_source(data.path)]
+    names = dict.fromkeys(str(name) for row in rows for name in row if name not in data.ignore_columns)
+    if model_columns := find_model_columns(names, data.columns):
+        comparisons = name_models(comparisons, rows, model_columns)
+        used = model_columns.values()
+        counts.columns = [replace(use, role="model", doubt=None) if use.name in used else use for use in counts.columns]
+
     # The labellers give their own judgement, so a rating in the file is not missed.
     if doubtful := [use for use in counts.columns if use.role == UNUSED and use.doubt not in (None, "rating")]:
         raise DataError(f"{data.path}: {describe_doubts(doubtful)}", hint="choose what it has, or ignore it")
@@ -106,12 +114,18 @@ def load_comparisons(data: DataChoice) -> tuple[Sequence[Comparison], Counts]:
 
 
 def load_prompts(data: DataChoice, **options: Any) -> tuple[list[Any], Counts]:
+    """Like `load_prompt_records`, but return only the text or the messages of each prompt."""
+    records, counts = load_prompt_records(data, **options)
+    return [record.prompt for record in records], counts
+
+
+def load_prompt_records(data: DataChoice, **options: Any) -> tuple[Sequence[Prompt], Counts]:
     """Read the prompts for a task. ``options`` are further arguments of `load_records`."""
     options = {"columns": data.columns, "ignore_columns": data.ignore_columns} | options
     records, counts = load_records(data.path, Prompt, **options)
     if doubtful := [use for use in counts.columns if use.doubt in ("image", "options")]:
         raise DataError(f"{data.path}: {describe_doubts(doubtful)}", hint="choose what it has, or ignore it")
-    return [record.prompt for record in records], counts
+    return records, counts
 
 
 def describe_import(counts: Counts, num_new: int, unit: str) -> list[str]:

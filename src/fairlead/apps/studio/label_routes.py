@@ -1,4 +1,4 @@
-"""The routes that labellers use: their tasks, the next comparison, a vote, an undo and their history."""
+"""The routes that labellers use: their tasks, the next comparison, drafts, votes, undos and their history."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from typing import Any
 from starlette.routing import Route
 
 from fairlead.apps.studio import task_jobs
-from fairlead.apps.studio.accounts import validate_name
+from fairlead.apps.studio.accounts import Accounts, validate_name
 from fairlead.apps.studio.agreement import measure_quality
+from fairlead.apps.studio.drafts import Draft, get_slot
 from fairlead.apps.studio.markup import render_markdown, show_exactly
 from fairlead.apps.studio.rounds import collect_rounds
 from fairlead.apps.studio.routing import Fields, get, post
@@ -25,7 +26,8 @@ from fairlead.images.store import SENT_SIZE, list_thumbnails
 
 
 class LabelRoutes:
-    def __init__(self, workspace: Workspace) -> None:
+    def __init__(self, workspace: Workspace, accounts: Accounts) -> None:
+        self._accounts = accounts
         self._workspace = workspace
         self._labels = workspace.labels
         self._rng = random.Random()
@@ -36,7 +38,10 @@ class LabelRoutes:
             get("/api/task", lambda query: self._describe(self._find(query), query)),
             post("/api/next", self.next),
             post("/api/vote", self.vote),
+            post("/api/draft", self.save_draft),
+            post("/api/rewrite", self.rewrite),
             post("/api/undo", self.undo),
+            post("/api/redo", self.redo),
             get("/api/history", self.history),
             get("/api/quality", self.quality),
         ]
@@ -56,11 +61,16 @@ class LabelRoutes:
         errors = collect_rounds(workspace, task)
         awaited = [name for name in self._labels.read_note(task, "awaited", {}) if is_run(workspace.folder / name)]
         runs = [summarise_whole(workspace, name) for name in awaited]
+        dismissed = self._labels.read_note(task, "dismissed", [])
+        runs = [run for run in runs if run["name"] not in dismissed or run["status"] in ("starting", "running")]
         runs = [run | {"error": errors.get(run["name"], run["error"])} for run in runs]
+        person = query["account"] or query.get("person", "").strip()
         description = {
             "name": task,
             "guidelines": self._labels.read_guidelines().get(task, ""),
-            **self._labels.count(task, query["account"] or query.get("person", "").strip()),
+            **self._labels.count(task, person),
+            "revision": self._labels.read_revision(task),  # A correction changes no count, but the page must notice it.
+            "can_redo": self._labels.can_redo(task, person),
             "identical": len(self._labels.read_note(task, "identical", [])),
             "is_busy": any(each and each["status"] in ("starting", "running") for each in (job, *runs)),
         }
@@ -78,18 +88,32 @@ class LabelRoutes:
         self._labels.vote(
             body["task"],
             body["item"],
-            get_person(body),
+            get_author(body, self._accounts),
             body["choice"],
             body["order"],
             kind=Kind(body.get("kind", Kind.LABEL)),
             edited=body.get("edited"),
             reason=body.get("reason"),
             seconds=None if body.get("seconds") is None else float(body["seconds"]),
+            token=body.get("token"),
         )
         return self.next(body)
 
+    def save_draft(self, body: Fields) -> None:
+        slot = get_slot(Kind(body["kind"]), body.get("repeat"))
+        draft = Draft(body["item"], slot, body["order"], body.get("edited"), body.get("reason"))
+        self._labels.save_draft(body["task"], get_author(body, self._accounts), draft)
+
+    def rewrite(self, body: Fields) -> None:
+        person = get_author(body, self._accounts)
+        self._labels.rewrite(body["task"], body["item"], person, body["repeat"], body.get("edited") or None)
+
+    def redo(self, body: Fields) -> dict[str, Any] | None:
+        self._labels.redo(body["task"], get_author(body, self._accounts))
+        return self.next(body)
+
     def undo(self, body: Fields) -> dict[str, Any]:
-        if (item := self._labels.undo(body["task"], get_person(body))) is None:
+        if (item := self._labels.undo(body["task"], get_author(body, self._accounts), body.get("token"))) is None:
             raise ConfigError("you have no label to undo")
         return present_item(item)
 
@@ -110,6 +134,19 @@ class LabelRoutes:
 def get_person(fields: Fields) -> str:
     """Return the labeller's name. Only the owner can choose a name; everyone else uses that of their account."""
     return fields["account"] or validate_name(fields.get("person"))
+
+
+def get_author(fields: Fields, accounts: Accounts) -> str:
+    """Like `get_person`, for a request that changes labels. Its `signed_in` is the account that the page shows."""
+    if fields.get("signed_in", fields["account"]) != fields["account"]:
+        raise ConfigError("someone else has signed in since this page was opened", hint="reload the page")
+    person = get_person(fields)
+    if not fields["account"] and (account := accounts.find(person)):
+        raise ConfigError(
+            f"{account} has an account, and only they can change their labels",
+            hint='enter another name under "Labelling as", or sign in with that account',
+        )
+    return person
 
 
 def present_item(item: Mapping[str, Any]) -> dict[str, Any]:

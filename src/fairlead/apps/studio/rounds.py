@@ -11,6 +11,7 @@ import itertools
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,11 +25,11 @@ from fairlead.apps.studio.jobs import find_process
 from fairlead.apps.studio.run_files import read_start_time
 from fairlead.apps.studio.task_jobs import add_responses
 from fairlead.apps.studio.wins import measure_wins
-from fairlead.apps.studio.workspace import RUN_JOB, Workspace
+from fairlead.apps.studio.workspace import CHAT_TASK, RUN_JOB, Workspace
 from fairlead.config.files import parse_override
 from fairlead.data.heldout import prompt_key
 from fairlead.data.sources import get_revision, pin_revision, read_source, write_jsonl
-from fairlead.data.sources.labels import PREFIX
+from fairlead.data.sources.labels import PREFIX, SKIP, Label
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.tracking import RunDirectory
@@ -48,6 +49,11 @@ def start_round(workspace: Workspace, task: str, start: str, settings: Sequence[
     """
     labels = workspace.labels
     source = f"{PREFIX}{workspace.folder}/{task}"
+    if (counts := labels.count(task))["labels"] and not counts["preferences"]:
+        raise ConfigError(
+            f'every label of {task} is "Equally good" or "Both bad", so DPO has nothing to learn from',
+            hint="label some comparisons in which one response is better",
+        )
     read_source(source)  # This raises an error if there are no labels.
     training = {"train": "dpo", "model.path": workspace.resolve_policy(start)}
     training["data.path"] = pin_revision(source, get_revision(source) or "")  # Later labels must not restart it.
@@ -138,14 +144,27 @@ def split_prompts(workspace: Workspace, task: str) -> tuple[list[Any], list[Any]
     return [each for each in labels.read_prompts(task) if prompt_key(Prompt(each)) not in used], list(used.values())
 
 
+def read_generation(workspace: Workspace, task: str) -> list[str]:
+    """Return the sampling settings of a task, for prompts that the studio has already read."""
+    return remove_reading_options(workspace.labels.read_note(task, "generation", (None, DEFAULT_GENERATION))[1])
+
+
+def remove_reading_options(settings: Sequence[str]) -> list[str]:
+    keys = [f"data.{name}" for name in _READING_OPTIONS]
+    return [each for each in settings if each.partition("=")[0] not in keys]
+
+
 def _choose_prompts(workspace: Workspace, task: str) -> tuple[list[Any], Mapping[str, Any]]:
     """Return the prompts of a round, and its sampling settings. Prompts are used again only if no other is left."""
-    settings = _parse_settings(workspace.labels.read_note(task, "generation", (None, DEFAULT_GENERATION))[1])
-    for name in _READING_OPTIONS:
-        settings.pop(f"data.{name}", None)
+    settings = _parse_settings(read_generation(workspace, task))
     unused, used = split_prompts(workspace, task)
     limit = settings.pop("data.limit", None)
     return (unused or used)[:limit], settings
+
+
+def dismiss_round(workspace: Workspace, task: str, name: str) -> None:
+    """Hide an unfinished round from the pages of its task. If it is resumed, its comparisons are still added."""
+    workspace.labels.write_note(task, "dismissed", [*workspace.labels.read_note(task, "dismissed", []), name])
 
 
 def list_standings(workspace: Workspace, task: str) -> list[dict[str, Any]]:
@@ -155,12 +174,31 @@ def list_standings(workspace: Workspace, task: str) -> list[dict[str, Any]]:
 
     identical = labels.read_note(task, "identical", [])
     get_age = _order_models(workspace, rounds, labels.read_note(task, "start", ""))
-    standings = measure_wins(labels.read_labels(task), labels.read_comparisons(task), identical, get_age)
+    standings = measure_wins(_read_blind_labels(workspace, task), labels.read_comparisons(task), identical, get_age)
     for standing in standings:
         standing["round"] = standing["new"] if standing["new"] in rounds else None
         if not (verdict := read_verdict(workspace.resolve_model(standing["new"]))).is_usable:
             standing |= {"result": verdict.title, "cause": verdict.cause}
     return standings
+
+
+def _read_blind_labels(workspace: Workspace, task: str) -> list[Label]:
+    """Return a task's labels. Those whose author may have known the models are turned into skips.
+
+    Chat reveals the models after a choice, so only the first one is blind. Up to version 0.6, it always showed the
+    first model first. It stored no duration then, which tells those choices apart.
+    """
+    labels = workspace.labels.read_labels(task)
+    if task != workspace.labels.find_present_name(CHAT_TASK):
+        return labels
+
+    first = workspace.labels.list_first_actions(task)
+    return [
+        label
+        if label.action.id in first and label.seconds is not None
+        else replace(label, action=label.action._replace(choice=SKIP))
+        for label in labels
+    ]
 
 
 def _order_models(workspace: Workspace, rounds: Sequence[str], start: str) -> Callable[[str], tuple[float, int]]:

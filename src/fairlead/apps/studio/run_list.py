@@ -49,6 +49,8 @@ def _complete(workspace: Workspace, entry: Row, job: Job | None) -> Row:
         task = next((each for each in labels.read_guidelines() if name in labels.read_note(each, "rounds", [])), None)
         entry |= {"task": task, "is_round": True} if task else {}
 
+    if job is not None and job.is_running:
+        entry["job_verb"] = next((command[0] for command in job.request["commands"]), None)
     if job is None or entry["status"] == "running":
         return entry
     if job.is_running:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,6 +25,7 @@ from fairlead.apps.studio.workspace import RUN_JOB, Workspace
 from fairlead.errors import RunError
 from fairlead.results.diagnostics.runs import Row
 from fairlead.results.report.run_files import read_recipe
+from fairlead.utils.files import move
 
 
 class RunRoutes:
@@ -45,6 +47,7 @@ class RunRoutes:
             post("/api/run/stop", self.stop),
             post("/api/run/resume", self.resume),
             post("/api/run/dismiss", self.dismiss),
+            post("/api/run/remove", self.remove),
             post("/api/run/advice", lambda body: {"name": follow_advice(workspace, body["name"], body["key"])}),
             get("/api/run/exports", self.list_exports),
             post("/api/run/export", lambda body: Export(workspace, body["name"], body["format"]).start()),
@@ -63,6 +66,7 @@ class RunRoutes:
     def read_page(self, query: Fields) -> dict[str, Any]:
         """Return the `run` that the user started, and the part of it that is `shown`: itself or one of its stages."""
         run = self._read_whole(query)
+        run["free_name"] = self._workspace.pick_name(run["name"])
         name = query["name"] if query["name"] != run["name"] else run.get("opens", run["is_stored"] and run["name"])
         if not name:
             return {"run": run, "shown": None, "charts": plan_charts([]), "examples": [], "advice": {}}
@@ -115,6 +119,19 @@ class RunRoutes:
         with self._jobs.lock:
             if not self._jobs.is_running(RUN_JOB, body["name"]):
                 self._jobs.forget(RUN_JOB, body["name"])
+
+    def remove(self, body: Fields) -> None:
+        """Take a failed run off the list, and free its name. Its folder is kept in `.studio/removed/`."""
+        with self._jobs.lock:
+            run = self._read_whole(body)
+            if run["status"] != "failed":
+                raise RunError(f"{run['name']} has not failed", hint="reload the page to see its state")
+            if run["is_stored"]:
+                folder = self._workspace.find_run(run["name"])
+                target = self._workspace.private_folder / "removed" / f"{folder.name}-{secrets.token_hex(4)}"
+                target.parent.mkdir(parents=True, exist_ok=True)
+                move(folder, target)
+            self._jobs.forget(RUN_JOB, run["name"])
 
     def list_exports(self, query: Fields) -> dict[str, Any]:
         return {format: Export(self._workspace, query["name"], format).describe() for format in FORMATS}

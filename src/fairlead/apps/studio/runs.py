@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from fairlead.apps.pipeline.markers import MARKER, read_omitted
 from fairlead.apps.studio.jobs import find_process
@@ -18,13 +20,14 @@ from fairlead.results.diagnostics.numbers import interval, number
 from fairlead.results.diagnostics.outcome import Verdict, read_verdict
 from fairlead.results.diagnostics.runs import (
     Row,
+    Run,
     as_list,
     as_mapping,
     as_text,
     finite,
     flatten,
     get_total_seconds,
-    parse_estimates,
+    read_run,
 )
 from fairlead.results.diagnostics.voting import offers_votes
 from fairlead.results.diagnostics.wording import describe_verdict
@@ -33,9 +36,10 @@ from fairlead.results.report.page import format_setting
 from fairlead.results.report.run_files import read_json, read_recipe
 from fairlead.results.report.samples import extract_prompts
 from fairlead.results.report.stages import describe_source, describe_stages, find_previous_stage
+from fairlead.results.report.thinning import downsample
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.run_directory import REPLACED
-from fairlead.results.tracking.upgrade import upgrade_metrics
+from fairlead.results.tracking.upgrade import upgrade_metrics, upgrade_summary
 from fairlead.utils.sanitize import escape_control_characters
 
 _KEY_METRICS = {
@@ -53,7 +57,7 @@ _KEY_METRICS = {
 KEY_METRICS = tuple(_KEY_METRICS)
 """The metrics that summarise a run, most important first."""
 MAX_POINTS = 500
-"""The approximate number of points per curve. Longer runs are subsampled at regular intervals."""
+"""The maximum number of points per curve. As in the report, a longer one keeps its extremes."""
 TAIL_BYTES = 1 << 17
 """The number of bytes that are read from the end of a file that grows during training."""
 
@@ -212,10 +216,12 @@ def _read_stage_names(folder: Path, modified: int) -> tuple[str, ...]:
 def summarise_run(run: Path, folder: Path) -> Row:
     """Return the entry of one run for the list of runs in ``folder``."""
     manifest = read_json(run / "manifest.json")
-    summary = read_json(run / "summary.json")
+    summary = upgrade_summary(read_json(run / "summary.json"))
     recipe = read_recipe(run)
-    latest = {name: value for row in _read_last_rows(run / "metrics.jsonl") for name, value in row.items()}
-    algorithm = manifest.get("algorithm", "")
+    # The list is refreshed every two seconds, so it reads only the end of each log.
+    rows = map(upgrade_metrics, parse_rows(read_tail(run / "metrics.jsonl", TAIL_BYTES)))
+    latest = {name: value for row in rows for name, value in row.items()}
+    algorithm = manifest.get("algorithm") or recipe.get("algorithm", "")
     step = latest.get("step") or 0
     if find_process(run):
         status = "running"
@@ -263,7 +269,7 @@ def _describe_best(run: Path, folder: Path) -> Row | None:
         return None
     return {
         "name": best.relative_to(folder).as_posix(),
-        "verdict": describe_verdict(as_mapping(read_json(best / "summary.json").get("verdict"))),
+        "verdict": describe_verdict(as_mapping(upgrade_summary(read_json(best / "summary.json")).get("verdict"))),
         "previous_stage": find_previous_stage(best.parent),
     }
 
@@ -274,12 +280,24 @@ def _name_status(stored: str) -> str:
 
 
 def read_details(run: Path) -> dict[str, Any]:
-    """Return a run's curves, its latest samples, its alarms and its settings."""
-    rows = _subsample_metrics(run / "metrics.jsonl")
-    names = dict.fromkeys(name for row in rows for name in row if name not in ("step", "seconds", "tokens"))
-    samples = _read_last_rows(run / "samples.jsonl")
-    last_step = max((row.get("step", 0) for row in samples), default=0)
-    samples = [row for row in samples if row.get("step", 0) == last_step][:8]
+    """Return a run's curves, its latest samples, its alarms and its settings. Do not modify the cached result."""
+    files = [file for pattern in ("*.json*", "*.yaml", "evaluation/*") for file in run.glob(pattern)]
+    return _read_details(run, tuple(map(_identify_version, files)))
+
+
+def _identify_version(file: Path) -> tuple[int, int, int] | None:
+    with suppress(OSError):  # A run replaces its files while it trains.
+        status = file.stat()
+        return status.st_ino, status.st_size, status.st_mtime_ns
+    return None
+
+
+@lru_cache(maxsize=32)
+def _read_details(path: Path, versions: object) -> dict[str, Any]:
+    """Read a run as its report does. ``versions`` only serves to invalidate the cache."""
+    run = read_run(path)
+    last_step = max((finite(row.get("step")) or 0 for row in run.samples), default=0)
+    samples = [row for row in run.samples if row.get("step", 0) == last_step][:8]
     prompts = extract_prompts(samples)
     alarms = [
         {
@@ -289,28 +307,26 @@ def read_details(run: Path) -> dict[str, Any]:
             "title": get_alarm_title(row),
             **get_alarm_details(row),
         }
-        for row in _read_last_rows(run / "alarms.jsonl")
+        for row in run.alarms
     ]
     return {
-        "curves": {name: points for name in sorted(names, key=_rank) if (points := _list_points(rows, name))},
+        "curves": _list_curves(run),
         "samples": [{**row, "prompt": prompts[as_text(row.get("prompt"))]} for row in samples],
         "alarms": list({alarm["alarm"]: alarm["message"] for alarm in alarms}.values()),
         "alarm_events": alarms,
         "evaluation": _compare_evaluations(run),
-        "settings": {key: format_setting(value) for key, value in flatten(read_recipe(run))},
+        "settings": {key: format_setting(value) for key, value in flatten(run.recipe)},
     }
 
 
-def _compare_evaluations(run: Path) -> Row | None:
+def _compare_evaluations(run: Run) -> Row | None:
     """Return the run's evaluation, next to that of its reference if it has one."""
-    reference = read_json(run / "evaluation" / "reference.json")
-    before = parse_estimates(reference.get("metrics"))
-    after = parse_estimates(read_json(run / "evaluation" / "metrics.json").get("metrics"))
+    before, after = run.before.estimates if run.before else {}, run.estimates
     rows = [
         [name, number(before[name].mean) if name in before else "", f"{number(estimate.mean)} {interval(estimate)}"]
         for name, estimate in after.items()
     ]
-    return {"reference": reference.get("run"), "rows": rows} if rows else None
+    return {"reference": run.before and run.before.name, "rows": rows} if rows else None
 
 
 def read_log(path: Path) -> str:
@@ -320,38 +336,19 @@ def read_log(path: Path) -> str:
     ).rstrip()
 
 
-def _read_last_rows(path: Path) -> list[Row]:
-    return list(parse_rows(read_tail(path, TAIL_BYTES)))
-
-
 def _rank(name: str) -> int:
     return KEY_METRICS.index(name) if name in KEY_METRICS else len(KEY_METRICS)
 
 
-def _list_points(rows: Iterable[Row], name: str) -> list[tuple[float, float]]:
-    values = ((row["step"], finite(row[name])) for row in rows if name in row)
-    return [(step, value) for step, value in values if value is not None]
+def _list_curves(run: Run) -> dict[str, list[tuple[float, float]]]:
+    names = dict.fromkeys(name for row in run.metrics for name in row if name not in ("step", "seconds", "tokens"))
+    curves: dict[str, list[tuple[float, float]]] = {}
+    for name in sorted(names, key=_rank):
+        if points := run.points(name):
+            steps, values = downsample(*np.array(points).T, MAX_POINTS)
+            curves[name] = list(zip(steps.tolist(), values.tolist(), strict=True))
 
-
-def _subsample_metrics(path: Path) -> list[Row]:
-    """Return evenly spaced rows in step order. Evaluations and rollouts are rarer, so they are sampled separately."""
-    try:
-        content = path.read_bytes()
-    except OSError:
-        return []
-    lines = [line for marker in (b"\n", b'"eval/', b'"objective/scores"') for line in _sample_lines(content, marker)]
-    by_step: dict[int, Row] = {}
-    for row in parse_rows([*lines, *content[-TAIL_BYTES:].split(b"\n")[-3:]]):
-        if isinstance(row.get("step"), int):
-            by_step.setdefault(row["step"], {}).update(upgrade_metrics(row))
-    return [by_step[step] for step in sorted(by_step)]
-
-
-def _sample_lines(content: bytes, marker: bytes) -> Iterator[bytes]:
-    """Yield the lines that contain ``marker``, or about `MAX_POINTS` of them if there are more."""
-    stride = len(content) // MAX_POINTS if content.count(marker) > MAX_POINTS else 0
-    position = content.find(marker)
-    while position >= 0:
-        end = content.find(b"\n", position)
-        yield content[content.rfind(b"\n", 0, position) + 1 : end]
-        position = content.find(marker, max(position + stride, end + 1)) if end >= 0 else -1
+    for name in [each for each in curves if f"{each}_margin" in curves]:  # A band needs the steps of its curve.
+        kept = {step for step, _ in curves[name]}
+        curves[f"{name}_margin"] = [(step, value) for step, value in run.points(f"{name}_margin") if step in kept]
+    return {name: points for name, points in curves.items() if points}

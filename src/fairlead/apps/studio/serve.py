@@ -50,6 +50,7 @@ def studio(
     listener = _bind(host, port)
     token = _load_token(folder / ".studio" / "token")
     allowed_hosts = LOOPBACK if host in LOOPBACK else ()
+    app = create_app(folder, token, allowed_hosts, device=device)
     url = f"http://{'localhost' if host in (*LOOPBACK, *ALL_INTERFACES) else _bracket(host)}:{port}/?token={token}"
     print(f"studio for {folder}: {url}", file=sys.stderr)  # The URL contains the token, so it is not logged.
     if not allowed_hosts:
@@ -61,9 +62,7 @@ def studio(
         )
     if opens_browser:
         threading.Timer(1.0, webbrowser.open, (url,)).start()
-    config = uvicorn.Config(
-        create_app(folder, token, allowed_hosts, device=device), log_level="warning", timeout_graceful_shutdown=2
-    )
+    config = uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=2)
     uvicorn.Server(config).run(sockets=[listener])
 
 

@@ -8,14 +8,15 @@ from __future__ import annotations
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from fairlead.apps.studio.tasks import to_json
 from fairlead.apps.studio.workspace import Workspace
-from fairlead.data.comparisons import read_comparisons
+from fairlead.data.comparisons import Answer, read_comparisons
 from fairlead.data.sources import read_rows, write_jsonl
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.results.tracking import RunDirectory
@@ -36,7 +37,7 @@ def start_sampling(
     options = ["--num-samples", str(2 // len(models)), f"seed={int(time.time())}", *settings]
     steps: list[Step] = []
     for path in models.values():
-        out = _name_file(workspace, task)
+        out = name_file(workspace, task)
         steps.append((["generate", path, prompts, "--out", out, *options], out))
     _start(workspace, task, {"steps": steps, "models": list(models)})
 
@@ -50,16 +51,16 @@ def start_ordering(workspace: Workspace, task: str, rewards: Sequence[str]) -> N
     ]
     if not rows:
         raise ConfigError(f"the task {task} has no comparisons to score", hint="add comparisons first")
-    write_jsonl(responses := _name_file(workspace, task), rows)
+    write_jsonl(responses := name_file(workspace, task), rows)
 
     steps: list[Step] = []
     for path in rewards:
-        out = _name_file(workspace, task)
+        out = name_file(workspace, task)
         steps.append((["score", path, responses, "--out", out], out))
     _start(workspace, task, {"steps": steps})
 
 
-def _name_file(workspace: Workspace, task: str) -> str:
+def name_file(workspace: Workspace, task: str) -> str:
     return str(workspace.samples_folder / f"{task}-{secrets.token_hex(6)}.jsonl")
 
 
@@ -144,15 +145,20 @@ def _collect(workspace: Workspace, task: str, job: Mapping[str, Any]) -> None:
 
 def add_responses(workspace: Workspace, task: str, files: Sequence[str], models: Sequence[str]) -> None:
     """Add the responses that the models have generated, and note the prompts for which they are identical."""
-    labels = workspace.labels
     comparisons = read_comparisons(files, models)[0]
-    labels.add(task, comparisons)
+    workspace.labels.add(task, comparisons)
+    note_identical(workspace, task, [(prompt, responses, models) for prompt, responses in comparisons])
 
-    identical = labels.read_note(task, "identical", [])
-    for prompt, responses in comparisons:
-        if len({response["text"] for response in responses}) == 1 and [prompt, list(models)] not in identical:
-            identical.append([prompt, list(models)])
-    labels.write_note(task, "identical", identical)
+
+def note_identical(
+    workspace: Workspace, task: str, rows: Iterable[tuple[Any, Sequence[Answer], Sequence[str]]]
+) -> None:
+    """Of these prompts with their responses and models, note those that nobody is shown. They count as ties."""
+    noted = workspace.labels.read_note(task, "identical", [])
+    noted += [
+        [prompt, list(models)] for prompt, answers, models in rows if len({each["text"] for each in answers}) == 1
+    ]
+    workspace.labels.write_note(task, "identical", list({to_json(each): each for each in noted}.values()))
 
 
 def _rank(files: Sequence[str]) -> dict[int, float]:

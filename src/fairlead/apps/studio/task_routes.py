@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -13,18 +13,28 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from fairlead.apps.studio import rounds, task_jobs
-from fairlead.apps.studio.data_files import DataChoice, describe_import, load_comparisons, load_prompts, preview_file
+from fairlead.apps.studio.data_files import (
+    DataChoice,
+    describe_import,
+    load_comparisons,
+    load_prompt_records,
+    load_prompts,
+    preview_file,
+)
 from fairlead.apps.studio.labels import Labels
 from fairlead.apps.studio.routing import Fields, get, post
 from fairlead.apps.studio.uploads import save_upload
 from fairlead.apps.studio.workspace import Workspace, split_settings
-from fairlead.data.sources import write_jsonl
+from fairlead.data.heldout import prompt_key
+from fairlead.data.sources import Counts, write_jsonl
 from fairlead.data.sources.labels import FILE, iter_pairs, iter_written_responses
 from fairlead.errors import ConfigError, DataError
 from fairlead.run.inputs.command import format_value
+from fairlead.types import Prompt
 
 _TRIAL_TASK = "(new task)"
 """A file for a task that does not exist yet is tried under this name, which no task can have."""
+_WRITTEN_SUFFIX = "-demonstrations"
 
 
 class TaskRoutes:
@@ -41,6 +51,7 @@ class TaskRoutes:
             post("/api/task/check", self.check),
             post("/api/task/add", self.add),
             post("/api/task/rename", lambda body: self._labels.rename(body["task"], body["name"].strip())),
+            post("/api/task/guidelines", lambda body: self._labels.write_guidelines(body["task"], body["guidelines"])),
             post("/api/task/delete", self.delete),
             post("/api/task/restore", lambda body: self._labels.write_note(body["task"], "is_deleted", False)),
             post("/api/task/stop", lambda body: task_jobs.stop(self._workspace, self._find(body))),
@@ -51,6 +62,9 @@ class TaskRoutes:
             get("/api/download", self.download),
             get("/api/backup", self.backup),
             post("/api/round", self.start_round),
+            post(
+                "/api/round/dismiss", lambda body: rounds.dismiss_round(self._workspace, self._find(body), body["name"])
+            ),
             get("/api/wins", self.list_wins),
         ]
 
@@ -77,8 +91,8 @@ class TaskRoutes:
         """Say what would become of a file's rows and columns, without changing anything."""
         data = DataChoice.parse(body)
         if body.get("has_models"):
-            prompts, counts = load_prompts(data)
-            return {"account": describe_import(counts, len(prompts), "prompts")}
+            task = self._find(body) if body.get("task") else _TRIAL_TASK
+            return {"account": self._select_prompts(task, *load_prompt_records(data))[1]}
 
         comparisons, counts = load_comparisons(data)
         with self._labels.transaction(is_trial=True):
@@ -98,6 +112,8 @@ class TaskRoutes:
             if guidelines is not None:
                 self._labels.create(task, guidelines)
             num_new, left_out = self._labels.add(task, comparisons)
+            named = [(prompt, answers, [each.get("model", "") for each in answers]) for prompt, answers in comparisons]
+            task_jobs.note_identical(self._workspace, task, [row for row in named if all(row[2])])
             if counts is not None:
                 counts.dropped += left_out
                 account = describe_import(counts, num_new, "comparisons")
@@ -108,23 +124,60 @@ class TaskRoutes:
     def _generate(
         self, task: str, data: DataChoice, models: list[str], settings: list[str], guidelines: str | None
     ) -> dict[str, Any]:
-        if not data.path:
-            raise ConfigError("the models have no prompts to respond to", hint="upload a file or enter its path")
         if len(set(models)) != len(models) or len(models) > 2:
             raise ConfigError(f"expected one or two different models, got {', '.join(models)}")
         _check_generation(settings)
-        settings = [*(f"{key}={format_value(value)}" for key, value in data.list_settings().items()), *settings]
-        prompts, counts = load_prompts(data, **rounds.get_reading_options(settings))
+        if data.path:
+            settings = [*(f"{key}={format_value(value)}" for key, value in data.list_settings().items()), *settings]
+            prompts, counts = load_prompt_records(data, **rounds.get_reading_options(settings))
+            selected, account = self._select_prompts(task, prompts, counts)
+        elif unused := rounds.split_prompts(self._workspace, task)[0]:
+            prompts, selected = [], [Prompt(each) for each in unused]
+            settings = settings or rounds.read_generation(self._workspace, task)
+            account = [f"Prompts that the task has not used yet: {len(selected):,}."]
+        else:
+            raise ConfigError("the models have no prompts to respond to", hint="upload a file or enter its path")
         paths = {model: self._workspace.resolve_policy(model) for model in models}
+
+        file, sampling = data.path, settings
+        if len(selected) != len(prompts):
+            file, sampling = task_jobs.name_file(self._workspace, task), rounds.remove_reading_options(settings)
+            write_jsonl(
+                file, [{"prompt": each.prompt} | ({"tools": each.tools} if each.tools else {}) for each in selected]
+            )
 
         with self._workspace.jobs.lock, self._labels.transaction():
             if guidelines is not None:
                 self._labels.create(task, guidelines)
-            self._labels.add_prompts(task, prompts)
+            self._labels.add_prompts(task, [each.prompt for each in prompts])
             self._labels.write_note(task, "generation", [None, settings])
             self._labels.write_note(task, "start", self._labels.read_note(task, "start", models[0]))
-            task_jobs.start_sampling(self._workspace, task, paths, data.path, settings)
-        return {"new": 0, "account": describe_import(counts, len(prompts), "prompts"), "is_busy": True}
+            task_jobs.start_sampling(self._workspace, task, paths, file, sampling)
+        return {"new": 0, "account": account, "is_busy": True}
+
+    def _select_prompts(
+        self, task: str, prompts: Sequence[Prompt], counts: Counts
+    ) -> tuple[Sequence[Prompt], list[str]]:
+        """Return the prompts of a file that the models respond to, and an account of its rows.
+
+        As in a round, a prompt is used again only if no other is left, because a model may have been trained on it.
+        """
+        waiting, used = (
+            {prompt_key(Prompt(each)) for each in part} for part in rounds.split_prompts(self._workspace, task)
+        )
+        keys = list(map(prompt_key, prompts))
+        unused = [prompt for prompt, key in zip(prompts, keys, strict=True) if key not in used]
+        if unused:
+            counts.dropped["the task has already used this prompt"] += len(prompts) - len(unused)
+
+        account = describe_import(counts, len(set(keys) - waiting - used), "prompts")
+        if num_waiting := len(waiting.intersection(keys)):
+            account.append(f"Prompts that the task already has, but has not used yet: {num_waiting:,}.")
+        if not unused:
+            account.append(
+                "The task has used all these prompts, so they are used again. A model may have been trained on them."
+            )
+        return unused or prompts, account
 
     def order(self, body: Fields) -> dict[str, Any]:
         """Order a task by the disagreement of reward models, or randomly if the request names none."""
@@ -186,7 +239,9 @@ class TaskRoutes:
 def build_export(labels: Labels, task: str) -> dict[str, list[Mapping[str, Any]]]:
     """Return a task's preferences and its written responses, by the name of their file."""
     state = labels.read_labels(task), labels.read_comparisons(task)
-    return {f"{task}.jsonl": [*iter_pairs(*state)], f"{task}-demonstrations.jsonl": [*iter_written_responses(*state)]}
+    # The preferences of `a-demonstrations` must not take the file of `a`. No task has a plus sign in its name.
+    stem = f"{task}+preferences" if task.casefold().endswith(_WRITTEN_SUFFIX) else task
+    return {f"{stem}.jsonl": [*iter_pairs(*state)], f"{task}{_WRITTEN_SUFFIX}.jsonl": [*iter_written_responses(*state)]}
 
 
 def _check_generation(settings: list[str]) -> None:

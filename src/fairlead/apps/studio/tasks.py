@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.apps.studio.names import check_file_name
-from fairlead.data.sources.labels import Comparisons, import_stored_images, read_comparisons
-from fairlead.errors import ConfigError
+from fairlead.apps.studio.progress import Progress
+from fairlead.data.sources.labels import Comparisons, import_stored_images, read_comparisons, read_note
+from fairlead.errors import ConfigError, DataError
 from fairlead.images.markers import list_digests
 from fairlead.images.store import EXPORT_FOLDER, export_images
 
@@ -41,6 +42,11 @@ create table if not exists notes (task text not null, key text not null, value t
 create table if not exists former_names (name text primary key, task text not null);
 create table if not exists prompts (task text not null, prompt text not null, unique (task, prompt));
 create table if not exists images (digest text primary key, content blob not null);
+create table if not exists drafts (
+    task text not null, person text not null, item integer not null, slot integer not null, shown text not null,
+    edited text, reason text, unique (task, person, item, slot)
+);
+create table if not exists receipts (token text primary key, vote integer not null);
 create index if not exists disputes_of_a_task on disputes (task, nats);
 create index if not exists items_of_a_task on items (task, id);
 create index if not exists votes_of_a_person on votes (task, person, id);
@@ -56,10 +62,15 @@ class Tasks:
         path.parent.mkdir(parents=True, exist_ok=True)
         self._folder = path.parent
         self._lock = threading.RLock()
+        self._progress: dict[str, Progress] = {}
         self._connection = sqlite3.connect(path, timeout=30, isolation_level=None, check_same_thread=False)
         try:
             self._upgrade()
-        except sqlite3.OperationalError as error:
+        except sqlite3.DatabaseError as error:
+            if error.sqlite_errorname.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
+                self._connection.close()
+                hint = "if it is a backup, copy or download it again; to begin without labels, move it elsewhere"
+                raise DataError(f"{path} is incomplete or damaged: {error}", hint) from error
             if not error.sqlite_errorname.startswith("SQLITE_READONLY"):
                 raise
             # An earlier release's database on a read-only disk is read through a copy, which refuses writes too.
@@ -106,6 +117,9 @@ class Tasks:
             self.check_new_name(name)
             self._query("insert into tasks values (?, ?, ?)", name, guidelines, time.time())
 
+    def write_guidelines(self, task: str, guidelines: str) -> None:
+        self._query("update tasks set guidelines = ? where name = ?", guidelines, self.find_task(task))
+
     def check_new_name(self, name: str, owner: str | None = None) -> None:
         """Raise ConfigError unless the name is free, or has only been used by the task ``owner``."""
         check_file_name(name, "task")
@@ -142,13 +156,13 @@ class Tasks:
             self._query("insert into former_names values (?, ?)", task, task)
             self._query("delete from former_names where name = ?", name)
             self._query("update tasks set name = ? where name = ?", name, task)
-            for table in ("items", "votes", "disputes", "notes", "former_names", "prompts"):
+            for table in ("items", "votes", "disputes", "notes", "former_names", "prompts", "drafts"):
                 self._query(f"update {table} set task = ? where task = ?", name, task)
 
     def read_note(self, task: str, key: str, default: Any) -> Any:
         """Return what the studio has noted about a task, such as its unfinished job or that it is deleted."""
-        rows = self._query("select value from notes where task = ? and key = ?", task, key)
-        return json.loads(rows[0][0]) if rows else default
+        with self._lock:
+            return read_note(self._connection, task, key, default)
 
     def write_note(self, task: str, key: str, value: Any) -> None:
         task = self.find_task(task, may_be_deleted=True)
@@ -191,14 +205,12 @@ class Tasks:
         with self._lock:
             return read_comparisons(self._connection, task)
 
-    def list_ids(self, task: str, round_name: str | None = None) -> list[int]:
-        """Return the IDs of a task's comparisons, or of those that a round has added."""
-        if round_name is None:
-            rows = self._query("select id from items where task = ?", task)
-        else:  # The response of a round's own model is stored second.
-            query = "select id from items where task = ? and json_extract(answers, '$[1].model') = ?"
-            rows = self._query(query, task, round_name)
-        return [item for (item,) in rows]
+    def _read_progress(self, task: str) -> Progress:
+        """Return the present state of a task. Hold the lock while you use it."""
+        progress = self._progress.pop(task, None) or Progress(self._connection, task)
+        progress.update(self.read_note(task, "ordering", None))
+        self._progress[task] = progress  # One whose update has failed is not kept.
+        return progress
 
     def put_first(self, task: str, disputes: Mapping[int, float]) -> None:
         """Show the comparisons in ``disputes`` first, by descending value. All others follow in random order."""
@@ -206,6 +218,7 @@ class Tasks:
             self._connection.execute("delete from disputes where task = ?", (task,))
             rows = ((item, task, nats) for item, nats in disputes.items())
             self._connection.executemany("insert into disputes values (?, ?, ?)", rows)
+            self.write_note(task, "ordering", self.read_note(task, "ordering", 0) + 1)
 
     def add_prompts(self, task: str, prompts: Iterable[Any]) -> None:
         """Keep prompts for the task's rounds."""
@@ -241,12 +254,18 @@ class Tasks:
                 return
 
             self._connection.execute("begin immediate")
+            num_changes = self._connection.total_changes
+            is_committed = False
             try:
                 yield
-                self._connection.execute("rollback" if is_trial else "commit")
-            except BaseException:
-                self._connection.rollback()
-                raise
+                if not is_trial:
+                    self._connection.execute("commit")
+                    is_committed = True
+            finally:
+                if not is_committed:
+                    self._connection.rollback()
+                    if self._connection.total_changes != num_changes:  # It may have read rows that are gone now.
+                        self._progress.clear()
 
 
 def to_json(value: Any) -> str:

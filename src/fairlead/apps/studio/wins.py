@@ -8,10 +8,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from fairlead.apps.voting.tally import count_votes
 from fairlead.data.heldout import prompt_key
 from fairlead.data.sources.labels import OTHER_CHOICES, SKIP, Comparisons, Label
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.sequential import MIN_VOTES, decide_votes
+from fairlead.results.diagnostics.statistics import estimate_proportion
 from fairlead.types import Prompt
 
 
@@ -23,8 +25,7 @@ class _Contest:
     drawn: set[int] = field(default_factory=set[int])
     """The comparisons that someone has labelled or skipped."""
     prompts: set[str] = field(default_factory=set[str])
-    leads: dict[str, int] = field(default_factory=dict[str, int])
-    """For each prompt with a vote, the votes for the newer model minus those for the older one."""
+    votes: list[tuple[str, str | None]] = field(default_factory=list[tuple[str, str | None]])
     num_identical: int = 0
 
 
@@ -37,7 +38,7 @@ def measure_wins(
     """Return the standing of the newer model for each pair of models, the most recent pair first.
 
     ``identical`` has the prompts to which two models gave the same response. ``get_age`` orders the models by when
-    they were trained. Votes on one prompt are not independent, so together they count once.
+    they were trained.
     """
     models_by_item = {item: [each.get("model") for each in answers] for item, (_, answers) in comparisons.items()}
     names = {name for models in (*models_by_item.values(), *(pair for _, pair in identical)) for name in models if name}
@@ -68,35 +69,36 @@ def measure_wins(
         contest = contests[pair]
         contest.drawn.add(action.item)
         if action.choice != SKIP:
-            lead = 0 if action.choice in OTHER_CHOICES else 1 if models[int(action.choice)] == pair[1] else -1
-            contest.leads[keys[action.item]] = contest.leads.get(keys[action.item], 0) + lead
+            winner = None if action.choice in OTHER_CHOICES else models[int(action.choice)]
+            contest.votes.append((keys[action.item], winner))
 
     results: list[dict[str, Any]] = []
     for old, new in sorted(contests, key=lambda pair: (ranks[pair[1]], ranks[pair[0]]), reverse=True):
         contest = contests[old, new]
         num_reused = sum(first_ranks[key] < ranks[new] for key in contest.prompts)
-        results.append({"new": new, "old": old, "reused_prompts": num_reused, **_conclude(contest)})
+        results.append({"new": new, "old": old, "reused_prompts": num_reused, **_conclude(contest, new)})
     return results
 
 
-def _conclude(contest: _Contest) -> dict[str, Any]:
-    wins = sum(lead > 0 for lead in contest.leads.values())
-    losses = sum(lead < 0 for lead in contest.leads.values())
+def _conclude(contest: _Contest, model: str) -> dict[str, Any]:
+    decision, wins, losses, ties = count_votes(contest.votes, model)
     # Nobody is shown an identical pair. It would have come up at the same rate as the others.
     share_drawn = len(contest.drawn) / len(contest.items) if contest.items else 1.0
     identical = round(contest.num_identical * share_drawn)
-    ties = len(contest.leads) - wins - losses
     counts = {"wins": wins, "losses": losses, "ties": ties, "identical": identical}
     counts["remaining"] = len(contest.items) - len(contest.drawn)
 
-    decision = decide_votes(wins, losses)
+    # While the test is undecided and votes can follow, a rate would only invite stopping at a lucky moment.
+    outcomes = [1.0] * wins + [0.0] * losses + [0.5] * (ties + identical)
+    rate: dict[str, float | None] = dict.fromkeys(("rate", "low", "high"))
+    if outcomes and (decision is not Result.UNCHANGED or not counts["remaining"]):
+        estimate = estimate_proportion(outcomes)
+        rate = {"rate": estimate.mean, "low": estimate.low, "high": estimate.high}
     if decision is not Result.UNCHANGED:
-        rate = (wins + (ties + identical) / 2) / (wins + losses + ties + identical)
-        result = "better" if decision is Result.IMPROVED else "worse"
-        return counts | {"result": result, "rate": rate, "further_votes": 0}
+        return counts | rate | {"result": "better" if decision is Result.IMPROVED else "worse", "further_votes": 0}
 
     behind, ahead = sorted((wins, losses))
     enough = range(behind + 2 * MIN_VOTES)
     further = bisect.bisect(enough, False, key=lambda more: decide_votes(ahead + more, behind) is Result.IMPROVED)
     result = "too few votes" if wins + losses < MIN_VOTES else "not settled"
-    return counts | {"result": result, "rate": None, "further_votes": further}
+    return counts | rate | {"result": result, "further_votes": further}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 from pathlib import Path
 
 from fairlead.apps.studio.jobs import Jobs
@@ -11,11 +12,14 @@ from fairlead.apps.studio.labels import Labels
 from fairlead.apps.studio.names import check_file_name
 from fairlead.apps.studio.uploads import hide_upload_folder
 from fairlead.data.sources.labels import FILE
-from fairlead.errors import ConfigError, RunError
+from fairlead.errors import ConfigError, FairleadError, RunError
 from fairlead.utils import system
 
 RUN_JOB = "run"
 """The kind of the job that trains a run. It has the name of that run."""
+CHAT_TASK = "chat"
+"""The labelling task that receives the choices of the Chat page."""
+_MISSING_MODEL_HINT = "runs in the same folder: .*|check the path; a Hub ID has the form owner/name"
 
 
 class Workspace:
@@ -51,8 +55,19 @@ class Workspace:
 
         if not name.strip():
             raise ConfigError("no model is named", hint="enter the name of a run, a path or a Hub ID")
-        require_policy(path := self.resolve_model(name.strip()))
+        try:
+            require_policy(path := self.resolve_model(name.strip()))
+        except FairleadError as error:
+            message, _, hint = self.list_own_runs(str(error)).partition("\nhint: ")
+            raise type(error)(message, hint or None) from error
         return path
+
+    def list_own_runs(self, error: str) -> str:
+        """The hint for a mistyped model is about the working directory. In the studio, a name means one of its runs."""
+        names = ", ".join(sorted(recipe.parent.name for recipe in self.folder.glob("*/recipe.yaml")))
+        return re.sub(
+            _MISSING_MODEL_HINT, lambda _: f"use a path, a Hub ID or a run of the studio: {names or 'none'}", error
+        )
 
     def check_run_name(self, name: str) -> None:
         """Raise ConfigError unless a new run can have this name."""

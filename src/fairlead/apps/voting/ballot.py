@@ -1,30 +1,45 @@
 """Stores the pairs of responses and the votes on them, and adds their result to the run's verdict.
 
-The terminal and the studio share one file per model, so a person can begin in one and continue in the other.
+A ballot is a labelling task in a label database of its own, which stays with the run. The terminal and the studio share
+it, so a person can begin in one and continue in the other.
 """
 
 from __future__ import annotations
 
 import random
 import secrets
+import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import TypeAdapter, ValidationError
 
-from fairlead.errors import ConfigError, RunError
+from fairlead.apps.studio.labels import Labels
+from fairlead.apps.voting.tally import count_votes
+from fairlead.data.comparisons import build_answer
+from fairlead.data.sources.labels import TIE
+from fairlead.errors import ConfigError, DataError, RunError
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.results.diagnostics.outcome import Result, Votes
-from fairlead.results.diagnostics.sequential import MAX_VOTES, decide_votes
+from fairlead.results.diagnostics.sequential import MAX_VOTES
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_run_folder
 from fairlead.run.afterwards.revision import find_home
-from fairlead.run.ending.evidence_files import EvidenceFiles, lock_evidence, publish_verdict, upgrade_evidence
+from fairlead.run.ending.evidence_files import (
+    BALLOT_TASK,
+    DAMAGED_BALLOT_HINT,
+    EvidenceFiles,
+    lock_evidence,
+    publish_verdict,
+    upgrade_evidence,
+)
+from fairlead.utils.files import move
 
 Winner = Literal["before", "after", "tie"]
+_VOTER = "me"
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,9 +124,8 @@ class Ballot:
             self.voted[-1].winner = None
 
     def count_votes(self) -> Votes:
-        winners = [pair.winner for pair in self.pairs]
-        wins, losses, ties = winners.count("after"), winners.count("before"), winners.count("tie")
-        result = decide_votes(wins, losses)
+        votes = [(pair.key, None if pair.winner == TIE else pair.winner) for pair in self.voted]
+        result, wins, losses, ties = count_votes(votes, "after")
 
         conclusion = {
             Result.IMPROVED: "prefer the trained model",
@@ -122,6 +136,9 @@ class Ballot:
         if num_identical := sum(pair.is_identical for pair in self.pairs):
             text += f" The responses were identical for {num_identical} of {len(self.pairs)} prompts."
         return Votes(result, wins, losses, ties, text)
+
+
+_BALLOT = TypeAdapter(Ballot)
 
 
 class BallotFile:
@@ -137,13 +154,17 @@ class BallotFile:
 
     def read(self) -> Ballot:
         """Return the ballot, which has no pairs until they have been sampled."""
-        name = self._files.ballot_name
-        if not (self.run / name).is_file():
+        former, database = self._files.former_ballot, self._files.ballot
+        file = former if former.is_file() else database
+        if not file.is_file():
             return Ballot([])
         try:
-            return TypeAdapter(Ballot).validate_python(self._directory.read_json(name))
-        except (RunError, ValidationError) as error:
-            raise RunError(f"{self.run / name} is damaged", hint="restore it, or remove it to vote again") from error
+            if file == former:
+                return _BALLOT.validate_json(former.read_bytes())
+            with closing(Labels(database)) as labels:
+                return _read_ballot(labels)
+        except (DataError, ValidationError, sqlite3.DatabaseError) as error:
+            raise RunError(f"{file} is damaged", DAMAGED_BALLOT_HINT) from error
 
     @contextmanager
     def edit(self) -> Iterator[Ballot]:
@@ -160,10 +181,66 @@ class BallotFile:
             is_complete = bool(ballot.voted) and not ballot.remaining
             if is_complete:
                 ballot.result = ballot.count_votes()
-            self._directory.write_json(self._files.ballot_name, asdict(ballot))
+            self._write(ballot)
             if is_complete:
                 publish_verdict(self.run)
 
         if is_complete and (home := find_home(self.run)) is not None:
             with lock_evidence(home.path):
                 publish_verdict(home.path)
+
+    def _write(self, ballot: Ballot) -> None:
+        former, database = self._files.former_ballot, self._files.ballot
+        try:
+            with closing(Labels(database)) as labels, labels.transaction():
+                _write_ballot(labels, ballot)
+        except sqlite3.DatabaseError as error:
+            raise RunError(
+                f"cannot write to {database}: {error}", "make room on its disk, or make it writable"
+            ) from error
+        if former.is_file():  # This comes last, so that an interrupted conversion is repeated.
+            move(former, former.with_suffix(".original.json"))
+
+
+def _read_ballot(labels: Labels) -> Ballot:
+    """The notes have the pairs in their order, and the log has the votes."""
+    stored = {key: labels.read_note(BALLOT_TASK, key, default) for key, default in asdict(Ballot([])).items()}
+    choices = {label.action.item: label.action.choice for label in labels.read_labels(BALLOT_TASK)}
+    comparisons = labels.read_comparisons(BALLOT_TASK)
+    for pair in stored["pairs"]:
+        if (choice := choices.get(pair["item"])) is not None:
+            text = None if choice == TIE else comparisons[pair["item"]][1][int(choice)]["text"]
+            pair["winner"] = next((model for model in ("before", "after") if pair[model]["text"] == text), TIE)
+    return _BALLOT.validate_python(stored)
+
+
+def _write_ballot(labels: Labels, ballot: Ballot) -> None:
+    """Store the pairs, and append the votes and undos by which the ballot differs from the log."""
+    if labels.find_present_name(BALLOT_TASK) is None:
+        labels.create(BALLOT_TASK)
+    winners = {pair.id: pair.winner for pair in _read_ballot(labels).pairs}
+
+    pairs: list[dict[str, Any]] = []
+    for pair in ballot.pairs:
+        item = _write_vote(labels, pair, has_changed=pair.winner != winners.get(pair.id))
+        pairs.append(asdict(pair) | {"winner": None, "item": item})
+    for key, value in (asdict(ballot) | {"pairs": pairs}).items():
+        labels.write_note(BALLOT_TASK, key, value)
+
+
+def _write_vote(labels: Labels, pair: Pair, *, has_changed: bool) -> int | None:
+    """Make a pair's winner the label of its comparison, and return the ID of that. A pair without a vote has none."""
+    if pair.winner is None and not has_changed:
+        return None
+
+    models = ["after", "before"] if pair.is_after_first else ["before", "after"]
+    answers = [
+        build_answer(each.text, each.finished, model=model) for each, model in zip(pair.shown, models, strict=True)
+    ]
+    labels.add(BALLOT_TASK, [(pair.prompt, answers)])
+    item, order = labels.find(BALLOT_TASK, pair.prompt, [each.text for each in pair.shown])
+    if has_changed and (label := labels.find_label(BALLOT_TASK, _VOTER, item)) is not None:
+        labels.withdraw(BALLOT_TASK, _VOTER, label.action.id)
+    if has_changed and pair.winner is not None:
+        labels.vote(BALLOT_TASK, item, _VOTER, TIE if pair.winner == TIE else models.index(pair.winner), order)
+    return item

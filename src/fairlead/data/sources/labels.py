@@ -44,6 +44,8 @@ class Kind(StrEnum):
     CORRECTION = "correction"
     REPEAT = "repeat"
     """An answer to a comparison that was shown again without notice."""
+    REWRITE = "rewrite"
+    """Replaces the response in `reason`, which was written on a repeat, by `edited`. None withdraws it."""
     UNDO = "undo"
 
 
@@ -61,6 +63,13 @@ class Action(NamedTuple):
     reason: str | None
     seconds: float | None
     created: float
+    reverses: int | None = None
+    """The ID of the action that an undo reverses."""
+
+    @property
+    def content(self) -> tuple[Any, ...]:
+        """What the person has said, regardless of when."""
+        return self.item, self.kind, self.choice, self.edited, self.reason
 
 
 @dataclass(slots=True)
@@ -139,24 +148,31 @@ def read_actions(
     connection: sqlite3.Connection, task: str, *, person: str | None = None, last: int = NEWEST
 ) -> list[Action]:
     """Return the actions up to the ID ``last`` that had not been undone by then, oldest first."""
+    actions: dict[int, Action] = {}
+    for action in iter_log(connection, task, last=last):
+        if action.kind is Kind.UNDO:
+            actions.pop(action.reverses or 0, None)
+        elif person in (None, action.person):
+            actions[action.id] = action
+    return list(actions.values())
+
+
+def iter_log(connection: sqlite3.Connection, task: str, *, after: int = 0, last: int = NEWEST) -> Iterator[Action]:
+    """Yield a task's actions, including undos, with IDs above ``after`` and up to ``last``."""
     has_kinds = "kind" in {column[1] for column in connection.execute("pragma table_info(votes)")}
+    # The plus sign keeps SQLite from using the index of tasks, with which it would visit the earlier rows too.
     rows = connection.execute(
         f"""select id, item, person, {"kind, reverses" if has_kinds else "null, null"}, undone,
         choice, shown, edited, reason, seconds, created
-        from votes where task = ? and person {"is not" if person is None else "="} ? and id <= ? order by id""",
-        (task, person, last),
+        from votes where +task = ? and id > ? and id <= ? order by id""",
+        (task, after, last),
     ).fetchall()
 
-    actions: dict[int, Action] = {}
     earlier = _EarlierLog()
-    for number, item, name, kind, reverses, undone, choice, *details in rows:
+    for number, item, name, kind, reverses, undone, choice, shown, edited, reason, seconds, created in rows:
         if kind is None:
             kind, reverses = earlier.classify(number, (item, name), choice, undone)
-        if kind == Kind.UNDO:
-            actions.pop(reverses or 0, None)
-        else:
-            actions[number] = Action(number, item, name, Kind(kind), choice, *details)
-    return list(actions.values())
+        yield Action(number, item, name, Kind(kind), choice, shown, edited, reason, seconds, created, reverses)
 
 
 class _EarlierLog:
@@ -192,6 +208,10 @@ def replay(actions: Iterable[Action]) -> list[Label]:
         label = labels.get(key)
         if label is None:
             labels[key] = Label(action, action.seconds)
+        elif action.kind is Kind.REWRITE:
+            label.repeats = [
+                each._replace(edited=action.edited) if each.edited == action.reason else each for each in label.repeats
+            ]
         elif action.kind is Kind.REPEAT and label.action.choice != SKIP:
             label.repeats.append(action)
             if label.is_consistent is None and action.choice != SKIP:
@@ -205,6 +225,11 @@ def replay(actions: Iterable[Action]) -> list[Label]:
 def read_comparisons(connection: sqlite3.Connection, task: str) -> Comparisons:
     rows = connection.execute("select id, prompt, answers from items where task = ? order by id", (task,))
     return {item: (json.loads(prompt), json.loads(answers)) for item, prompt, answers in rows}
+
+
+def read_note(connection: sqlite3.Connection, task: str, key: str, default: Any) -> Any:
+    row = connection.execute("select value from notes where task = ? and key = ?", (task, key)).fetchone()
+    return json.loads(row[0]) if row else default
 
 
 def iter_pairs(labels: Iterable[Label], comparisons: Comparisons) -> Iterator[dict[str, Any]]:

@@ -34,6 +34,7 @@ from fairlead.results.report.chart_style import (
     shorten_label,
     use_style,
 )
+from fairlead.results.report.thinning import downsample
 
 Floats = NDArray[np.float64]
 
@@ -346,23 +347,6 @@ def plot_overoptimisation(
         set_linear_ticks(panels[-1].xaxis, 5)
         figure.align_ylabels(panels)
         return render_svg(figure)
-
-
-def downsample(x: Floats, y: Floats, max_points: int) -> tuple[Floats, Floats]:
-    """Downsample to at most ``max_points`` (4 or more), keeping both ends and each bucket's minimum and maximum."""
-    if len(x) <= max_points:
-        return x, y
-
-    keep = {0, len(x) - 1}
-    num_buckets = max_points // 2 - 1  # Each bucket adds up to two points to the two ends.
-    for bucket in np.array_split(np.arange(len(x)), num_buckets):
-        if np.isnan(y[bucket]).all():
-            keep.add(int(bucket[0]))
-        else:
-            keep |= {int(bucket[np.nanargmin(y[bucket])]), int(bucket[np.nanargmax(y[bucket])])}
-
-    index = sorted(keep)
-    return x[index], y[index]
 
 
 def running_mean(values: Floats, width: int) -> Floats:

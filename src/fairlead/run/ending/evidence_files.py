@@ -6,13 +6,15 @@ therefore decide which of them count, and replacing that folder replaces the evi
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
+from fairlead.data.sources.labels import read_note
 from fairlead.errors import RunError
 from fairlead.models.loading.fingerprint import fingerprint_folder
 from fairlead.models.loading.weights_hash import weights_sha256
@@ -29,6 +31,9 @@ from fairlead.utils.files import acquire, move
 
 FINDINGS_FOLDER = "findings"
 VOTES_FOLDER = "votes"
+BALLOT_TASK = "ballot"
+"""The votes on a model are a label database with this one task."""
+DAMAGED_BALLOT_HINT = "restore it, or remove it to vote again"
 FINGERPRINT_KEY = "model_fingerprint"
 """In summary.json, this is the fingerprint that `model/` had when the run saved it."""
 _FINDINGS = TypeAdapter(Findings)
@@ -41,7 +46,9 @@ class EvidenceFiles:
         self._directory = RunDirectory(run)
         self.fingerprint = fingerprint or fingerprint_folder(self._directory.model)
         self._findings_name = f"{FINDINGS_FOLDER}/{self.fingerprint[:16]}.json"
-        self.ballot_name = f"{VOTES_FOLDER}/{self.fingerprint[:16]}.json"
+        self.ballot = run / VOTES_FOLDER / f"{self.fingerprint[:16]}.sqlite"
+        self.former_ballot = self.ballot.with_suffix(".json")
+        """Earlier versions kept the ballot here. It counts until the next vote moves it into the database."""
 
     def _read(self, name: str) -> dict[str, Any]:
         return self._directory.read_json(name) if (self._directory.path / name).is_file() else {}
@@ -69,7 +76,13 @@ class EvidenceFiles:
 
     def read_votes(self) -> Votes | None:
         """Return the result of the ballot, once no pair was left to vote on."""
-        result = self._read(self.ballot_name).get("result")
+        result = self._read(f"{VOTES_FOLDER}/{self.former_ballot.name}").get("result")
+        if not self.former_ballot.is_file() and self.ballot.is_file():
+            try:
+                with closing(sqlite3.connect(self.ballot, timeout=30)) as connection:
+                    result = read_note(connection, BALLOT_TASK, "result", None)
+            except sqlite3.DatabaseError as error:
+                raise RunError(f"{self.ballot} cannot be read: {error}", DAMAGED_BALLOT_HINT) from error
         return result and TypeAdapter(Votes).validate_python(result)
 
 
@@ -166,7 +179,7 @@ def upgrade_evidence(folder: Path) -> None:
     if former_ballot.is_file():
         name = former_ballot.relative_to(folder).as_posix()
         directory.write_json(name, upgrade_ballot(directory.read_json(name), summary))
-        move(former_ballot, folder / EvidenceFiles(folder).ballot_name)
+        move(former_ballot, EvidenceFiles(folder).former_ballot)
 
     # The summary comes last, so that an interrupted conversion is repeated.
     directory.write_json("summary.json", summary | {FINGERPRINT_KEY: files.fingerprint})

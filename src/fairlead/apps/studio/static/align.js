@@ -1,5 +1,5 @@
 // The page "New run": it takes a model and a file, shows the plan of `fairlead align`, and starts it.
-import { button, capitalise, command, element, field, fill, form, note, poll, query, request, row, runUrl, section, select } from "./common.js";
+import { button, capitalise, command, createToken, element, field, fill, form, note, poll, query, request, row, runUrl, section, select } from "./common.js";
 import { TRAINING_ROLES, filePicker } from "./files.js";
 import { modelSuggestions } from "./tasks.js";
 
@@ -66,7 +66,7 @@ function planCard(plan, body, signal) {
 // The time is measured on the loaded model, which takes a while. The run can be started without waiting for it.
 function timeEstimate(body, signal) {
   const node = element("p", { class: "prose estimate" }, "Timing the model on your data…");
-  const id = crypto.getRandomValues(new Uint32Array(2)).join("-");
+  const id = createToken();
   const ended = new AbortController();
   const show = ({ status, lines, error }) => {
     if (status === "running") return;

@@ -1,8 +1,9 @@
 // Chat with one model, or with two whose responses are compared. The server keeps the conversation, and the URL names it.
-import { alert, button, element, field, fill, fillIfChanged, form, formValues, formatNumber, guarded, isTyping, labeller, markdown, note, plainText, poll, query, request, row, truncatedBadge } from "./common.js";
+import { alert, author, button, element, field, fill, fillIfChanged, form, formValues, formatNumber, guarded, isTyping, markdown, note, plainText, poll, query, request, row, showError, truncatedBadge } from "./common.js";
 import { withKey } from "./comparison.js";
 import { shortModelName } from "./runs.js";
 
+const CHOICE_KEYS = { 1: 0, 2: 1, t: "tie" };
 const create = async (settings, exchanges = []) => (await request("/api/chats", { settings, exchanges })).id;
 
 // A link with `models` begins a conversation with them. Otherwise, the latest conversation continues.
@@ -49,19 +50,18 @@ export async function showChat(view, id, models, signal) {
   const input = element("textarea", { name: "text", rows: 2, "aria-label": "Message", placeholder: "Write a message. Enter sends it, and Shift+Enter adds a line." });
   const sendButton = element("button", { class: "main" }, "Send");
   const stopButton = button("Stop", () => act("stop"), { disabled: true });
-  const composer = form(submit, [input, row(sendButton, stopButton)], { class: "composer", draft: `chat ${id}` });
+  const composer = form(submit, [input, row(sendButton, stopButton)], { class: "composer" });
+  const saveDraft = () => act("draft", { text: input.value }).catch((error) => showError(`Your text is not stored yet: ${error.message}`));
+  input.addEventListener("input", () => (saving = saving.then(saveDraft)));
   const begin = async () => (location.hash = `#/chat/${await create(formValues(settings))}`);
   const remove = async () => confirm("Delete this conversation? The labels that you gave in it are kept.") && act("delete").then(() => (location.hash = "#/chat"));
 
-  const awaitsChoice = (exchange) =>
-    Boolean(exchange) && exchange === conversation.exchanges.at(-1) && !conversation.is_generating && exchange.chosen === undefined &&
-    exchange.responses.every(({ done, text }) => done || text) && new Set(exchange.responses.map(({ text }) => text)).size > 1;
-
-  async function choose(choice) {
-    await act("choose", { person: labeller(), exchange: conversation.exchanges.length - 1, choice });
+  const changeChoice = async (verb, fields) => {
+    await act(verb, { ...author(), exchange: conversation.exchanges.length - 1, ...fields });
     await refresh();
     input.focus();
-  }
+  };
+  const choose = (choice) => changeChoice("choose", { choice });
 
   async function submit({ text }) {
     if (!text.trim() || conversation.is_generating || !settings.reportValidity()) return;
@@ -75,7 +75,7 @@ export async function showChat(view, id, models, signal) {
 
   async function render(result) {
     const isNewExchange = result.exchanges.length !== conversation?.exchanges.length;
-    const hasEnded = conversation && !result.is_generating && (conversation.is_generating || isNewExchange);
+    if (!conversation) input.value = result.draft ?? "";
     conversation = result;
     for (const [name, value] of Object.entries(result.settings)) {
       if (unsaved.get(name) === value) unsaved.delete(name);
@@ -83,11 +83,12 @@ export async function showChat(view, id, models, signal) {
     }
     [sendButton.disabled, stopButton.disabled] = [result.is_generating, !result.is_generating];
     result.exchanges.forEach((exchange, index) => {
-      const isLive = result.is_generating && index === result.exchanges.length - 1;
+      const isLast = index === result.exchanges.length - 1;
+      const isLive = result.is_generating && isLast;
+      const onUndo = isLast && exchange.label && (() => changeChoice("undo"));
       const node = transcript.children[index] ?? transcript.appendChild(element("div", { class: "turn" }));
-      fillIfChanged(node, [exchange, isLive, awaitsChoice(exchange)], () => exchangeView(exchange, isLive, awaitsChoice(exchange) && choose));
+      fillIfChanged(node, [exchange, isLive, isLast], () => exchangeView(exchange, isLive, choose, onUndo));
     });
-    if (hasEnded && awaitsChoice(result.exchanges.at(-1)) && !input.value) input.blur(); // Let the keys 1 and 2 choose a response.
     if (!isNewExchange) return;
 
     const listed = (await request("/api/chats")).filter((each) => each.title !== null || each.id === id);
@@ -104,29 +105,39 @@ export async function showChat(view, id, models, signal) {
     event.preventDefault();
     composer.requestSubmit();
   });
+
+  // Every key belongs to the message, which may begin with a digit. Only the key that follows Escape can choose.
+  let followsEscape = false;
+  addEventListener("pointerdown", () => (followsEscape = false), { signal });
   addEventListener("keydown", (event) => {
-    if (isTyping(event) || conversation.is_generating || event.key.length > 1 || event.key === " ") return;
-    if (/^[12]$/.test(event.key) && awaitsChoice(conversation.exchanges.at(-1))) guarded(() => choose(event.key - 1))(event);
+    const awaitsChoice = conversation.exchanges.at(-1)?.awaits_choice;
+    const isChoice = followsEscape && awaitsChoice && event.key in CHOICE_KEYS;
+    followsEscape = awaitsChoice && event.key === "Escape" && !event.isComposing;
+    if (followsEscape) input.blur();
+    else if (isTyping(event) || event.key.length > 1 || event.key === " ") return;
+    else if (isChoice) guarded(() => choose(CHOICE_KEYS[event.key]))(event);
     else input.focus();
   }, { signal });
   input.focus({ preventScroll: true });
 }
 
-function exchangeView({ messages, responses, chosen, error }, isLive, onChoose) {
-  const isBlind = responses.length > 1 && (isLive || onChoose); // Names and rewards would bias the choice.
+// The server withholds the names and the figures of responses that await a choice.
+function exchangeView({ messages, responses, chosen, error, awaits_choice: isBlind }, isLive, onChoose, onUndo) {
   const cards = responses.map(({ model, plain, html, finished, done, tokens, speed, score }, index) => {
-    const facts = [!isBlind && model, tokens && `${tokens} tokens`, speed && `${formatNumber(speed)} tokens/s`, !isBlind && score != null && `reward ${formatNumber(score)}`];
+    const facts = [model, tokens && `${tokens} tokens`, speed && `${formatNumber(speed)} tokens/s`, score != null && `reward ${formatNumber(score)}`];
     return element("section", { class: `answer card${chosen === index ? " chosen" : ""}`, "aria-label": `Response ${index + 1}` },
       html && !isBlind ? markdown(html) : plainText(plain || (isLive ? "…" : "")), // A vote is on exactly what was written.
       !isLive && !finished && element("p", {}, done ? truncatedBadge() : "(stopped)"),
       note(facts.filter(Boolean).join(" · ")),
-      onChoose && button(withKey(index + 1, "This one is better"), () => onChoose(index)),
+      isBlind && button(withKey(index + 1, "This one is better"), () => onChoose(index)),
     );
   });
   const hasText = responses.some(({ text }) => text);
   return [
     element("div", { class: "question" }, plainText(messages.at(-1).content)),
     (hasText || !error) && element("div", { class: "answers" }, cards),
+    isBlind && row(button(withKey("t", "Equally good"), () => onChoose("tie")), note("The order is random. To choose with a key, press Esc first.")),
+    (chosen === "tie" || onUndo) && row(chosen === "tie" && note("You found them equally good."), onUndo && button("Undo", onUndo)),
     Boolean(error) && alert(error),
   ];
 }

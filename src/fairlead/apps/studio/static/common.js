@@ -10,13 +10,13 @@ export async function send(path, options = {}) {
     throw new Error('Cannot reach the studio. Check that it is running, and try again.');
   }
   if (response.ok) return response;
-  if (response.status === 401) throw new Error("You are signed out. Reload the page to sign in again.");
+  if (response.status === 401) throw new Error("You are signed out. Sign in again in another tab, or reload the page.");
   const body = await response.json().catch(() => ({}));
   const error = new Error(body.error ?? `The studio returned error ${response.status}. See its terminal for details.`);
-  throw Object.assign(error, { isRefusal: response.status === 400, isAboutData: Boolean(body.is_about_data) });
+  throw Object.assign(error, { isRefusal: response.status < 500, isAboutData: Boolean(body.is_about_data) });
 }
 
-const asPost = (body) => ({
+export const asPost = (body) => ({
   method: "POST",
   headers: { "Content-Type": "application/json" },
   body: JSON.stringify(body),
@@ -143,9 +143,28 @@ export const guarded = (action) => async (event) => {
   }
 };
 
-// Keyboard shortcuts are ignored in form controls, with a modifier key, and while a key is held down.
+const TYPING_PAUSE_MILLISECONDS = 2000;
 export const isTyping = (event) =>
-  event.ctrlKey || event.metaKey || event.altKey || event.repeat || /^(INPUT|TEXTAREA|SELECT)$/.test(event.target.tagName);
+  event.ctrlKey || event.metaKey || event.altKey || event.repeat || event.isComposing || /^(INPUT|TEXTAREA|SELECT)$/.test(event.target.tagName);
+
+// Calls the action that `findAction` returns for a key. Shortcuts are ignored in form controls, with a modifier key and
+// while a key is held down. They also rest in the middle of a text, which may have missed its box or lost it.
+export function listenForShortcuts(findAction, signal) {
+  let typedAt = -Infinity;
+  addEventListener("pointerdown", () => (typedAt = -Infinity), { signal });
+  addEventListener("keydown", (event) => {
+    const isInText = performance.now() - typedAt < TYPING_PAUSE_MILLISECONDS;
+    const action = !isInText && !isTyping(event) && findAction(event.key);
+    const isInBox = event.target.matches?.("input, textarea");
+    const leavesText = ["Escape", "Tab"].includes(event.key) || (event.key === "Enter" && event.target.matches?.("input"));
+    const isText = event.key?.length === 1 && !event.repeat && !event.ctrlKey && !event.metaKey && (isInBox || isInText || !/[\d ]/.test(event.key));
+    if (action) guarded(action)(event);
+    else if (leavesText) typedAt = -Infinity;
+    else if (isText) typedAt = performance.now();
+  }, { signal });
+}
+
+export const createToken = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 // Fetches `path` now and at an interval, and calls `render` whenever the result changes, until `signal` aborts.
 // `path` and `milliseconds` may be functions. A function that updates at once is returned, and passed to `render`.
@@ -206,8 +225,14 @@ export const capitalise = (text) => text.charAt(0).toUpperCase() + text.slice(1)
 export const percent = (share) => (share === null ? "" : `${Math.round(100 * share)} %`);
 export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 
-// The result of /api/me. `name` is that of a signed-in labeller, or null for the studio's owner.
-export const user = { name: null, uploads: null };
-export const labeller = () => user.name ?? (localStorage.getItem("person") || "me");
+// The result of /api/me. `name` is that of a signed-in labeller, or null for the studio's owner, who labels as `person`.
+export const user = { name: null, uploads: null, person: null };
+export const labeller = () => user.name ?? user.person;
+export const author = () => ({ person: labeller(), signed_in: user.name });
+
+// This is called when a page opens, so a name that is entered in another tab never changes an open page.
+export function loadPerson() {
+  user.person = sessionStorage.getItem("person") || localStorage.getItem("person") || "me";
+}
 
 export const promptImages = (urls = []) => urls.map((src) => element("img", { src, class: "prompt-image", alt: "An image of the prompt" }));

@@ -1,5 +1,5 @@
 // The form for labelling one comparison, which the pages for labels, reviews and blind votes share.
-import { button, element, fill, markdown, note, plainText, promptImages, row, truncatedBadge } from "./common.js";
+import { button, createToken, element, fill, markdown, note, plainText, promptImages, row, truncatedBadge } from "./common.js";
 
 export const OTHER_CHOICES = { tie: "Equally good", bad: "Both bad", skip: "Skip" };
 export const SHORTCUTS = { t: "tie", b: "bad", s: "skip" };
@@ -12,9 +12,11 @@ const turnsOf = (prompt) => (typeof prompt === "string" ? [{ role: "user", conte
 const renderText = (text, html) => (showsMarkdown() && text.trim() ? markdown(html) : plainText(text.trim() && text));
 
 // Returns the form and a function that submits a choice. `onVote` receives the fields of the label, and `onType` those
-// of its texts. With `isVoteOnly`, it offers only the responses and a tie.
-export function comparisonForm(item, onVote, { hasShortcuts = false, isVoteOnly = false, extraButtons = [], onType = () => {} } = {}) {
-  const readTexts = () => ({ edited: edited.value.trim() || null, reason: reason.value.trim() || null });
+// of its draft. `onRewrite` saves a response that was written on a repeat. With `isVoteOnly`, it offers only the responses and a tie.
+export function comparisonForm(item, onVote, { hasShortcuts = false, isVoteOnly = false, extraButtons = [], onType = () => {}, onRewrite } = {}) {
+  const token = createToken(); // By this, the server recognises a vote that is sent again because its reply was lost.
+  const identity = { item: item.id, order: item.order, kind: item.kind };
+  const readTexts = () => ({ ...identity, edited: edited.value.trim() || null, reason: reason.value.trim() || null });
   const textOptions = (...leavingKeys) => ({
     oninput: () => onType(readTexts()),
     onkeydown: (event) => leavingKeys.includes(event.key) && !event.isComposing && event.target.blur(), // Shortcuts then work again.
@@ -24,7 +26,7 @@ export function comparisonForm(item, onVote, { hasShortcuts = false, isVoteOnly 
 
   let isSeen = false;
   const choiceButtons = [];
-  const vote = (choice) => isSeen && onVote({ item: item.id, order: item.order, kind: item.kind, choice, ...readTexts() });
+  const vote = (choice) => isSeen && onVote({ choice, token, ...readTexts() });
   function choiceButton(key, label, choice, attributes) {
     const onClick = (event) => event.detail <= 1 && vote(choice); // The second click of a double click has a detail of 2.
     choiceButtons.push(button(hasShortcuts ? withKey(key, label) : label, onClick, { disabled: true, "data-choice": true, "aria-pressed": item.choice === choice && "true", ...attributes }));
@@ -61,14 +63,32 @@ export function comparisonForm(item, onVote, { hasShortcuts = false, isVoteOnly 
     redraws.forEach((redraw) => redraw());
     markdownSwitch.blur(); // Shortcuts are ignored while a form control has the focus.
   } });
+
+  // The box takes the focus with the click. The "toggle" event would come too late for the first letters.
+  function toggleWriting(event) {
+    event.preventDefault();
+    const details = event.currentTarget.parentNode;
+    details.open = !details.open;
+    if (details.open) edited.focus();
+  }
+
+  function rewriteForm({ repeat, text }) {
+    const read = (value = box.value) => ({ ...identity, kind: "rewrite", repeat, edited: value.trim() || null });
+    const box = element("textarea", { rows: 3, oninput: () => onType(read()) }, text);
+    return [
+      element("label", { class: "field" }, "When this comparison came again, you wrote", box),
+      row(button("Save this text", () => onRewrite(read())), button("Withdraw it", () => onRewrite(read("")))),
+    ];
+  }
+
   const node = element("div", {},
     element("div", { class: "question" }, prompt),
     element("div", { class: "answers" }, responses),
     element("div", { class: "row choices" }, otherChoices, extraButtons, !isVoteOnly && reason),
     row(
       !isVoteOnly && element("details", { class: "inner wide", open: Boolean(item.edited || item.also_written?.length) },
-        element("summary", {}, "Write a better response"), edited, note("It is saved with your next choice and can be used for SFT."),
-        (item.also_written ?? []).map((text) => note("When this comparison came again, you wrote: ", text)),
+        element("summary", { onclick: toggleWriting }, "Write a better response"), edited, note("It is saved with your next choice and can be used for SFT."),
+        (item.also_written ?? []).map(rewriteForm),
       ),
       element("label", { class: "switch small" }, markdownSwitch, "Render Markdown"),
     ),

@@ -116,9 +116,20 @@ export function filePicker(roles, draft, onChange = () => {}) {
     );
   }
 
+  // A file on disk may have been corrected since its rows were shown.
+  async function refreshPreview() {
+    const { file } = state;
+    const latest = await request("/api/file", { file }).catch(() => contents); // The action reports the error.
+    if (file !== state.file || JSON.stringify(latest) === JSON.stringify(contents)) return;
+    contents = latest;
+    state.roles = Object.fromEntries(Object.entries(state.roles).filter(([column]) => contents.columns.includes(column)));
+    render();
+  }
+
   // Calls `action` with the fields of a request. An error about the data says how to act on it here.
   async function submit(action, { isRequired = false } = {}) {
     await loading;
+    if (state.file && !state.uploadName) await refreshPreview();
     if (isRequired && !state.file) throw new Error("Upload a file or enter its path.");
     const values = new Set(listLabels().map(([value]) => value));
     const meanings = Object.fromEntries(Object.entries(state.meanings).filter(([value]) => values.has(value)));

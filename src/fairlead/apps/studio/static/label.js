@@ -1,8 +1,9 @@
 // The page on which a task is labelled, by keyboard or with buttons.
-import { alert, button, element, fill, fillIfChanged, formatNumber, guarded, isTyping, labeller, linkButton, note, percent, plural, poll, query, readDraft, request, row, section, table, taskUrl, user, writeDraft } from "./common.js";
+import { alert, author, button, createToken, element, fill, fillIfChanged, formatNumber, guarded, labeller, linkButton, listenForShortcuts, loadPerson, note, percent, plural, poll, query, readDraft, request, row, section, table, taskUrl, user, writeDraft } from "./common.js";
 import { SHORTCUTS, comparisonForm, showFromTop, withKey } from "./comparison.js";
+import { saveDraft, saveLabel, sendDrafts } from "./drafts.js";
 import { runCard } from "./runs.js";
-import { exportSection, orderingForm, renameSection, taskForm, trainingSection } from "./tasks.js";
+import { exportSection, guidelinesSection, orderingForm, renameSection, taskForm, trainingSection } from "./tasks.js";
 
 const MAX_SECONDS_PER_LABEL = 300; // A longer time means that the labeller took a break.
 
@@ -16,7 +17,7 @@ export function activityCards(task, refresh) {
   const action = (label, verb) => button(label, () => request(`/api/task/${verb}`, { task: task.name }).then(refresh));
   const outcome = { running: "is in progress", stopped: "was stopped", failed: "has failed" }[job?.status];
   return [
-    awaited.map((run) => runCard(run, refresh)),
+    awaited.map((run) => runCard(run, refresh, () => request("/api/round/dismiss", { task: task.name, name: run.name }).then(refresh))),
     job && element("section", { class: "activity card" },
       row(element("b", { class: "wide" }, `${job.activity} ${outcome}.`), job.status === "running" ? action("Stop", "stop") : [action("Resume", "resume"), action("Discard", "discard")]),
       Boolean(job.error) && alert(job.error),
@@ -27,14 +28,15 @@ export function activityCards(task, refresh) {
 // The title, the tabs and the labeller's name. `onRename` runs when the owner enters a different name.
 export function taskHeader(task, activeTab, onRename) {
   const name = element("input", { value: labeller(), disabled: Boolean(user.name), size: 12, "aria-label": "Your name", onchange: guarded(() => {
-    localStorage.setItem("person", name.value.trim());
+    for (const storage of [sessionStorage, localStorage]) storage.setItem("person", name.value.trim());
+    loadPerson();
     name.blur();
     return onRename();
   }) });
   const tab = (title, suffix) => element("a", { href: taskUrl(task.name) + suffix, "aria-current": title === activeTab && "page" }, title);
   return [
     element("div", { class: "page-header" }, element("h1", {}, task.name), element("label", { class: "switch small" }, "Labelling as", name)),
-    Boolean(task.guidelines) && element("p", { class: "guidelines" }, task.guidelines),
+    element("p", { class: "guidelines", hidden: !task.guidelines }, task.guidelines),
     element("nav", { class: "tabs", "aria-label": "Task" }, tab("Label", ""), tab("Review", "/review"), !user.name && tab("Results", "/results")),
   ];
 }
@@ -44,12 +46,16 @@ export async function showLabelling(view, name, round, signal) {
   let task = await fetchTask(name);
   let current = null;
   let isSaving = false;
+  let undoToken = null; // It stays the same until the server has confirmed an undo, so a lost reply cannot undo two labels.
   let isChosen = round !== null;
   const session = { labels: 0, seconds: 0 };
   const [activity, content, agreement, added] = [element("div"), element("div"), element("div"), element("div", { role: "status" })];
   const [progress, counter] = [element("progress", { "aria-label": "Progress" }), element("p", { class: "small", "aria-live": "polite" })];
   const scope = element("select", { "aria-label": "Comparisons", onchange: guarded(() => chooseRound(scope.value)) });
   const showAccount = (lines) => fill(added, lines?.length > 0 && element("section", { class: "activity card" }, lines.map((line) => note(line))));
+  const redoButton = button(withKey("r", "Redo"), () => redo(), { hidden: true });
+  const adding = !user.name && section("Add comparisons", taskForm(name, (account) => (showAccount(account), added.scrollIntoView({ block: "nearest" }), refresh())));
+  const agreementSection = section("Agreement between labellers", agreement, () => showAgreement(agreement, name));
   fill(view,
     taskHeader(task, "Label", reload),
     added,
@@ -58,23 +64,27 @@ export async function showLabelling(view, name, round, signal) {
     content,
     !user.name && [
       trainingSection(name),
-      section("Add comparisons", taskForm(name, (account) => (showAccount(account), added.scrollIntoView({ block: "nearest" }), refresh()))),
+      adding,
       section("Order of comparisons", orderingForm(name, () => refresh())),
+      guidelinesSection(task, () => refresh()),
       exportSection(name),
       renameSection(task.name),
     ],
-    section("Agreement between labellers", agreement, () => showAgreement(agreement, name)),
+    agreementSection,
   );
   showAccount(readDraft(`account ${name}`));
   writeDraft(`account ${name}`, null);
+  if (adding && readDraft(`adding ${name}`)) {
+    adding.open = true;
+    writeDraft(`adding ${name}`, null);
+  }
 
-  // A comparison on which the person has begun to write comes back until they have voted on it.
-  const draftName = () => `label ${name} ${labeller()}`;
-  const fields = () => ({ task: name, person: labeller(), round });
+  const fields = () => ({ task: name, ...author(), round });
+  const fetchNext = () => sendDrafts().then(() => request("/api/next", fields())); // One with a draft comes first.
 
   async function reload() {
     await refresh();
-    show(readDraft(draftName()) ?? (await request("/api/next", fields())));
+    show(await fetchNext());
   }
 
   function chooseRound(choice) {
@@ -110,35 +120,39 @@ export async function showLabelling(view, name, round, signal) {
   }
 
   const undo = () => exclusively(async () => {
-    const item = await request("/api/undo", fields());
+    await sendDrafts();
+    const item = await request("/api/undo", { ...fields(), token: (undoToken ??= createToken()) });
     show(item, item.kind === "correction" ? "Your correction was undone. This is your earlier label." : "Your last label was undone.");
     await refresh();
   });
 
-  const save = (item, label, seconds) => exclusively(async () => {
-    const isDraft = readDraft(draftName())?.id === item.id;
-    const next = await request("/api/vote", { ...fields(), seconds, ...label }).catch((error) => {
-      if (isDraft && error.isRefusal) writeDraft(draftName(), null);
-      throw new Error(`This label was not saved: ${error.message}`);
-    });
-    if (isDraft) writeDraft(draftName(), null);
+  const redo = () => exclusively(async () => {
+    await sendDrafts();
+    show(await request("/api/redo", fields()), "The label that you undid was saved again.");
+    await refresh();
+  });
+
+  const save = (label, seconds) => exclusively(async () => {
+    const next = await saveLabel("/api/vote", { ...fields(), seconds, ...label });
     session.labels += label.choice === "skip" ? 0 : 1;
     session.seconds += Math.min(seconds, MAX_SECONDS_PER_LABEL);
     fill(added);
-    show(readDraft(draftName()) ?? next);
+    show(next);
     await refresh();
   });
 
   function show(item, message = null) {
-    current = null;
-    content.renderedKey = null;
+    [current, undoToken, content.renderedKey] = [null, null, null];
     if (!item) return showNotice();
 
     const shownAt = performance.now();
-    const onVote = (label) => save(item, label, (performance.now() - shownAt) / 1000);
-    const onType = (texts) => writeDraft(draftName(), texts.edited || texts.reason ? { ...item, ...texts } : null);
-    const keep = item.kind === "correction" && button("Keep this label", () => (writeDraft(draftName(), null), reload()));
-    current = { item, ...comparisonForm(item, onVote, { hasShortcuts: true, extraButtons: [button(withKey("u", "Undo"), undo), keep], onType }) };
+    const onVote = (label) => save(label, (performance.now() - shownAt) / 1000);
+    const onType = (draft) => saveDraft({ ...fields(), ...draft });
+    const discard = () => onType({ item: item.id, order: item.order, kind: item.kind }).then(reload);
+    const isCorrection = item.kind === "correction";
+    const keep = isCorrection && button(item.has_draft ? "Discard the draft" : "Keep this label", discard);
+    if (isCorrection && item.has_draft) message ??= "You have labelled this comparison and changed its text since. Choose again to save the text.";
+    current = { item, ...comparisonForm(item, onVote, { hasShortcuts: true, extraButtons: [button(withKey("u", "Undo"), undo), redoButton, keep], onType }) };
     showFromTop(content, message && element("p", { class: "small undone", role: "status" }, message), current.node);
   }
 
@@ -153,28 +167,31 @@ export async function showLabelling(view, name, round, signal) {
         user.name ? linkButton("Back to your tasks", "#/label") : linkButton("See the results", `${taskUrl(name)}/results`),
         hasOthers && button("Label the other comparisons", () => chooseRound("")),
         button(withKey("u", "Undo"), undo),
+        redoButton,
       ),
     ));
   }
 
-  addEventListener("keydown", (event) => {
-    if (isTyping(event)) return;
-    const choice = /^[1-9]$/.test(event.key) && event.key <= current?.item.answers.length ? event.key - 1 : SHORTCUTS[event.key];
-    if (event.key === "u") guarded(undo)(event);
-    else if (current && choice !== undefined) guarded(() => current.vote(choice))(event);
-  }, { signal });
+  listenForShortcuts((key) => {
+    const choice = /^[1-9]$/.test(key) && key <= current?.item.answers.length ? key - 1 : SHORTCUTS[key];
+    return { u: undo, r: task.can_redo && redo }[key] || (choice !== undefined && (() => current?.vote(choice)));
+  }, signal);
 
   const refresh = await poll(() => taskPath(name), 2000, async (result, update) => {
     task = result;
     view.querySelector("h1").textContent = task.name;
+    Object.assign(view.querySelector(".guidelines"), { textContent: task.guidelines, hidden: !task.guidelines });
+    redoButton.hidden = !task.can_redo;
     showCounts();
+    if (agreementSection.open) showAgreement(agreement, name).catch(() => {}); // The poll reports a lost connection.
     fillIfChanged(activity, [task.job, task.awaited], () => activityCards(task, update));
     if (current) return;
 
     // Comparisons may have arrived. The one on the screen is never replaced.
-    const next = readDraft(draftName()) ?? (await request("/api/next", fields()));
+    const next = await fetchNext();
     if (!current) next ? show(next) : showNotice();
   }, signal);
+  if (adding?.open) adding.scrollIntoView();
 }
 
 async function showAgreement(container, task) {

@@ -1,5 +1,5 @@
 // The results of a task: which model won its blind comparisons, its runs, and the button that starts the next round.
-import { badge, capitalise, element, field, fill, fillIfChanged, form, linkButton, note, percent, plural, poll, query, request, row, runUrl, section, table } from "./common.js";
+import { badge, button, capitalise, element, field, fill, fillIfChanged, form, linkButton, note, percent, plural, poll, query, request, row, runUrl, section, table, taskUrl, writeDraft } from "./common.js";
 import { PROMPT_ROLES, filePicker } from "./files.js";
 import { activityCards, fetchTask, roundUrl, taskHeader, taskPath } from "./label.js";
 import { describeProgress, shortModelName, statusLabel, verdictBadge } from "./runs.js";
@@ -30,12 +30,19 @@ export async function showResults(view, name, signal) {
   }, signal);
 }
 
-function winCard(task, { wins, losses, ties, identical, rate, result, cause, remaining, round, further_votes: furtherVotes, reused_prompts: reused, ...models }) {
+function winCard(task, { wins, losses, ties, identical, rate, low, high, result, cause, remaining, round, further_votes: furtherVotes, reused_prompts: reused, ...models }) {
   const shortNames = [models.new, models.old].map((path) => shortModelName({ base_model: path }));
   const [newer, older] = shortNames[0] === shortNames[1] ? [models.new, models.old] : shortNames;
-  const finding = rate === null
-    ? `The votes do not show yet which model is better. That takes at least ${plural(furtherVotes, "more vote")}.`
-    : [`${newer} wins `, element("b", {}, percent(rate)), " of the comparisons, with a tie as half a win."];
+  const interval = low === null ? "" : ` (95 % interval ${percent(low)} to ${percent(high)})`;
+  const finding = [
+    rate !== null && [`${newer} wins `, element("b", {}, percent(rate)), ` of the comparisons${interval}, with a tie as half a win. `],
+    furtherVotes > 0 && `The votes do not show yet which model is better. That takes at least ${plural(furtherVotes, "more vote")}.`,
+  ];
+  const addComparisons = () => {
+    if (task.start) writeDraft(`task ${task.name}`, { model: models.old, other: models.new }); // Imported names may be no models here.
+    writeDraft(`adding ${task.name}`, true);
+    location.hash = round ? roundUrl(task.name, round) : taskUrl(task.name);
+  };
   return element("section", { class: `verdict card ${TONES[result] ?? "neutral"}` },
     element("h2", {}, `${newer} against ${older} `, badge(capitalise(result), TONES[result] ?? "neutral")),
     element("p", {}, finding, " ", cause),
@@ -44,6 +51,7 @@ function winCard(task, { wins, losses, ties, identical, rate, result, cause, rem
       reused > 0 && ` ${plural(reused, "prompt")} also occurred in earlier comparisons, on which the model may have been trained.`,
     ),
     remaining > 0 && row(linkButton(round ? "Vote on this round" : "Vote", roundUrl(task.name, round ?? "")), note(`${plural(remaining, "comparison")} left`)),
+    remaining < furtherVotes && row(button("Add more comparisons", addComparisons)),
   );
 }
 

@@ -1,6 +1,7 @@
 // The Review page, on which labellers can correct their labels and return to comparisons that they skipped.
-import { badge, button, element, fill, formatDate, guarded, labeller, note, plural, query, request, row, select } from "./common.js";
+import { author, badge, button, element, fill, formatDate, guarded, labeller, note, plural, query, request, row, select } from "./common.js";
 import { OTHER_CHOICES, comparisonForm } from "./comparison.js";
+import { saveDraft, saveLabel, sendDrafts } from "./drafts.js";
 import { fetchTask, taskHeader } from "./label.js";
 
 export async function showReview(view, name) {
@@ -20,6 +21,7 @@ export async function showReview(view, name) {
   async function load(before) {
     const number = ++latestRequest;
     const fields = { task: name, person: labeller(), before: before ?? [], skipped: filter.value === "skipped" ? 1 : [] };
+    await sendDrafts();
     const { total, items } = await request(`/api/history?${query(fields)}`);
     if (number !== latestRequest) return;
     if (before === null) fill(list);
@@ -29,11 +31,11 @@ export async function showReview(view, name) {
     more.hidden = !items.length || list.children.length >= total;
   }
 
-  async function replaceLabel(label) {
+  async function save(path, label) {
     if (isSaving) return;
     isSaving = true;
     try {
-      await request("/api/vote", { task: name, person: labeller(), ...label });
+      await saveLabel(path, { task: name, ...author(), ...label });
       await reload();
     } finally {
       isSaving = false;
@@ -46,10 +48,11 @@ export async function showReview(view, name) {
       : item.choice === "skip" ? badge("Skipped", "warning") : badge(OTHER_CHOICES[item.choice]);
     const summary = element("summary", {},
       element("span", { class: "excerpt" }, item.plain.prompt.at(-1)),
-      element("span", { class: "excerpt muted" }, outcome),
+      element("span", { class: "excerpt muted" }, item.has_draft && [badge("Unsaved text", "warning"), " "], outcome),
       element("span", { class: "small date" }, formatDate(item.created)),
     );
-    return element("details", { class: "entry" }, summary, comparisonForm(item, replaceLabel).node);
+    const options = { onType: (draft) => saveDraft({ task: name, ...author(), ...draft }), onRewrite: (texts) => save("/api/rewrite", texts) };
+    return element("details", { class: "entry" }, summary, comparisonForm(item, (label) => save("/api/vote", label), options).node);
   }
 
   await reload();

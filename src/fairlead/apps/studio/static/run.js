@@ -1,5 +1,5 @@
 // The page of a run. A pipeline or a round has one page too, on which the person can look into each stage.
-import { alert, button, capitalise, command, element, fill, fillIfChanged, formatDate, formatDuration, linkButton, note, poll, query, request, row, runUrl, section, table } from "./common.js";
+import { alert, button, capitalise, command, element, fill, fillIfChanged, formatDate, formatDuration, linkButton, note, poll, query, readDraft, request, row, runUrl, section, table, writeDraft } from "./common.js";
 import { dashboard } from "./dashboard.js";
 import { roundUrl } from "./label.js";
 import { chatUrl, describeKind, describeProgress, isActive, progressBar, runAction, shortModelName, statusLabel, taskLink, verdictBadge } from "./runs.js";
@@ -16,10 +16,12 @@ function progressCard(run, shown) {
     finished: "To judge it yourself, chat with its model.",
     failed: run.error ? "" : "The log below has the details.",
   };
+  const work = { check: "The responses are being checked", salvage: "The checkpoints are being searched" }[run.job_verb];
+  if (work || (run.steps && run.step >= run.steps)) states.running = work ?? "The model is being checked";
   const latest = shown?.status !== "finished" && shown?.result;
   return element("section", { class: `verdict card ${run.status === "failed" ? "bad" : "neutral"}` },
     element("h2", {}, states[run.status] ?? "Training has not finished"),
-    element("p", {}, latest && `The latest ${latest.replace(/ (\S+)$/, " is $1")}. `, explanations[run.status] ?? "The verdict appears when the run finishes."),
+    element("p", {}, latest && `The latest ${latest.replace(/ (\S+)$/, " is $1")}. `, explanations[run.status] ?? "The verdict appears when this has finished."),
     (shown?.objective ?? []).map((line) => paragraph(line, { class: "muted" })),
     progressBar(run),
   );
@@ -29,7 +31,7 @@ function progressCard(run, shown) {
 function verdictCard(verdict, offer, title = capitalise(verdict.result)) {
   const damaged = verdict.tone === "good" ? [] : verdict.examples.filter(({ before, after }) => before !== after);
   const details = [...verdict.others, ...verdict.checks, ...verdict.objective].filter((line) => line !== verdict.votes);
-  const buttons = ["next", "limit", "salvage", "full_check"].map(offer).filter(Boolean);
+  const buttons = ["next", "limit", "retain", "salvage", "full_check"].map(offer).filter(Boolean);
   const isCommandLeft = verdict.result !== "improved" && verdict.next && !offer("next") && !verdict.next.startsWith("fairlead chat");
   return element("section", { class: `verdict card ${verdict.tone}` },
     element("h2", {}, title),
@@ -163,7 +165,7 @@ export async function showRun(view, name, signal) {
       run.best && !isActive(run) && linkButton("Chat with the run's own model", chatUrl(run.name)),
       shown && reportLink([run.opens ?? shown.name]),
     ]);
-    fillIfChanged(error, [run.error, run.is_stored, isActive(run)], () => errorNotice(run, reload));
+    fillIfChanged(error, [run.error, run.is_stored, run.status, run.free_name], () => errorNotice(run, reload));
 
     const hasVerdict = run.verdict && !isActive(run);
     // A pipeline without a result of its own has the verdict on its last stage.
@@ -217,12 +219,20 @@ function errorNotice(run, refresh) {
     if (run.is_stored) await refresh();
     else location.hash = "#/runs";
   };
+  const remove = async () => {
+    if (!confirm(`Remove ${run.name} from the list? Its folder is moved to .studio/removed.`)) return;
+    await request("/api/run/remove", { name: run.name });
+    location.hash = "#/runs";
+  };
+  // The failed run keeps its name.
+  const rename = () => readDraft("run")?.name?.trim() === run.name && writeDraft("run", { ...readDraft("run"), name: run.free_name });
   const isRemovable = !run.is_stored && !isActive(run);
   return [
     Boolean(run.error) && alert(run.error),
-    (isRemovable || Boolean(run.error)) && row(
-      !run.task && run.status === "failed" && linkButton("Change the form and start again", "#/new"),
-      button(isRemovable ? "Remove from the list" : "Dismiss", dismiss),
+    (isRemovable || Boolean(run.error) || run.status === "failed") && row(
+      !run.task && run.status === "failed" && linkButton("Change the form and start again", "#/new", { onclick: rename }),
+      (isRemovable || Boolean(run.error)) && button(isRemovable ? "Remove from the list" : "Dismiss", dismiss),
+      run.is_stored && run.status === "failed" && button("Remove from the list", remove),
     ),
   ];
 }

@@ -63,9 +63,9 @@ export function runAction(run, refresh) {
 }
 
 // An unfinished run in a few lines, for the pages of its task.
-export const runCard = (run, refresh) =>
+export const runCard = (run, refresh, dismiss) =>
   element("section", { class: "activity card" },
-    row(element("a", { href: runUrl(run.name) }, run.name), statusLabel(run), element("span", { class: "small wide" }, describeProgress(run)), runAction(run, refresh)),
+    row(element("a", { href: runUrl(run.name) }, run.name), statusLabel(run), element("span", { class: "small wide" }, describeProgress(run)), runAction(run, refresh), !isActive(run) && button("Dismiss", dismiss)),
     progressBar(run),
     Boolean(run.error) && alert(run.error),
   );

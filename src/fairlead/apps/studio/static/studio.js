@@ -1,7 +1,7 @@
 // The router. Each page receives its container, and a signal that aborts when the user navigates away.
 import { showNewRun } from "./align.js";
 import { showChat } from "./chat.js";
-import { element, fill, note, request, showError, user } from "./common.js";
+import { element, fill, loadPerson, note, request, showError, user } from "./common.js";
 import { showComparison } from "./compare.js";
 import { showLabelling } from "./label.js";
 import { showResults } from "./results.js";
@@ -32,6 +32,7 @@ async function navigate() {
   const view = element("div", {}, note("Loading…"));
   fill(document.getElementById("view"), view);
   showError("");
+  loadPerson();
   try {
     const isAllowed = route && (!user.name || /^label(?!.*\/results$)/.test(route));
     const path = (isAllowed ? route : user.name ? "label" : "runs").split("/").map(decodeURIComponent);

@@ -17,6 +17,18 @@ export async function showTasks(view) {
   );
 }
 
+export function guidelinesSection(task, onSaved) {
+  const status = element("p", { class: "small", role: "status" });
+  const save = async ({ guidelines }) => {
+    await request("/api/task/guidelines", { task: task.name, guidelines: guidelines.trim() });
+    writeDraft(`guidelines ${task.name}`, null);
+    status.textContent = "Saved.";
+    await onSaved();
+  };
+  const box = element("textarea", { name: "guidelines", rows: 4, "aria-label": "Guidelines for labellers", oninput: () => fill(status) }, task.guidelines);
+  return section("Guidelines", form(save, [box, row(element("button", {}, "Save the guidelines"), status)], { draft: `guidelines ${task.name}` }));
+}
+
 export function renameSection(task) {
   const remove = async () => {
     if (!confirm(`Delete ${task}? Its labels are kept, and you can restore it on the Label page.`)) return;
@@ -34,9 +46,9 @@ export function renameSection(task) {
   ]));
 }
 
-// Joins form fields into KEY=VALUE settings. Empty fields are left out, and free-form settings come last and win.
+// Joins number fields, in which 1e2 is 100, into KEY=VALUE settings. Empty fields are left out, and free-form settings come last and win.
 const joinSettings = (fields, extra) =>
-  [...Object.entries(fields).filter(([, value]) => value).map(([key, value]) => `${key}=${value}`), extra].join(" ").trim();
+  [...Object.entries(fields).filter(([, value]) => value).map(([key, value]) => `${key}=${Number(value)}`), extra].join(" ").trim();
 
 // A list of the folder's trained models, for the `list` attribute of an input.
 export function modelSuggestions(id, accepts) {
@@ -76,13 +88,13 @@ export function taskForm(task, onAdded) {
     writeDraft(draft, null);
     writeDraft(`account ${name.trim()}`, result.account);
     location.hash = taskUrl(name.trim());
-  }, { isRequired: Boolean(task) });
+  }, { isRequired: Boolean(task) && !listModels().length });
 
   const node = form(submit, [
     !task && field("name", "Name", { required: true, placeholder: "helpfulness" }),
     picker.node,
     account,
-    note("The file can have prompts with two or more responses, or only prompts if models should generate the responses."),
+    note("The file can have prompts with two or more responses, or only prompts if models should generate the responses.", task && " Without a file, they respond to the prompts that the task has not used yet."),
     element("div", { class: "fields" },
       field("model", "Model that generates the responses (optional)", { list: "policies", placeholder: "A run name, path or Hub ID" }),
       field("other", "Second model (optional)", { list: "policies" }),

@@ -1,5 +1,5 @@
 // The page on which a person votes blindly between a run's model and its starting model.
-import { alert, button, element, fill, form as buildForm, guarded, isTyping, note, query, request, row, runUrl, showError } from "./common.js";
+import { alert, button, element, fill, form as buildForm, listenForShortcuts, note, query, request, row, runUrl, showError } from "./common.js";
 import { comparisonForm, showFromTop, withKey } from "./comparison.js";
 import { PROMPT_ROLES, filePicker } from "./files.js";
 
@@ -22,6 +22,10 @@ export async function showVoting(view, name, signal) {
     isSaving = true;
     try {
       show(await request(`/api/ballot/${action}`, { name, ...fields }));
+    } catch (error) {
+      // The vote may have been stored although its reply was lost, so the page shows the pair that is really next.
+      if (action !== "open") await request(`/api/ballot?${query({ name })}`).then(show, () => {});
+      throw error;
     } finally {
       isSaving = false;
     }
@@ -49,10 +53,6 @@ export async function showVoting(view, name, signal) {
     if (!problem) setTimeout(() => signal.aborted || refresh(), 1000);
   }
 
-  addEventListener("keydown", (event) => {
-    if (isTyping(event) || !form) return;
-    if (event.key === "u") guarded(() => send("undo"))(event);
-    else if (event.key in KEYS) guarded(() => form.vote(KEYS[event.key]))(event);
-  }, { signal });
+  listenForShortcuts((key) => form && (key === "u" ? () => send("undo") : key in KEYS && (() => form.vote(KEYS[key]))), signal);
   await send("open");
 }
