@@ -7,7 +7,7 @@ import gc
 import os
 import random
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Protocol
 from weakref import WeakSet
@@ -256,6 +256,14 @@ def read_memory(device: torch.device) -> tuple[int, int]:
         total = torch.mps.recommended_max_memory()
         return min(memory.available, total - torch.mps.driver_allocated_memory()), total
     return memory.available, memory.total
+
+
+def save_memory_cap(device: torch.device) -> Callable[[], None]:
+    """Return a function that restores the share of the device's memory that torch may use now."""
+    if device.type != "cuda":
+        return lambda: None
+    fraction = torch.cuda.get_per_process_memory_fraction(device.index)
+    return lambda: torch.cuda.set_per_process_memory_fraction(fraction, device.index)
 
 
 def count_gpus() -> int:

@@ -60,6 +60,7 @@ class FakeVllm(ThreadingHTTPServer):
 
     @torch.no_grad()
     def complete(self, body):
+        assert len(body.get("stop", ())) <= 4
         if "prompt_logprobs" not in body:
             self.num_samples += 1
             self.before_sample()

@@ -1,6 +1,7 @@
 """Training with vLLM servers, against an imitation. `tests/real_model/test_vllm.py` uses the real server."""
 
 import json
+import string
 import threading
 import time
 
@@ -93,6 +94,16 @@ def test_samples_from_a_server_that_restarted_during_a_round_are_drawn_again(ada
     server.before_sample = lambda: server.num_samples == 7 and server.restart()
     assert_on_policy(train(server.url, adapter=adapter))
     assert server.num_samples > 12
+
+
+@pytest.mark.slow
+def test_responses_end_at_more_stop_strings_than_a_server_accepts(serve, train, monkeypatch):
+    responses, read_tokens = [], remote.ServerSampler._read_tokens
+    monkeypatch.setattr(
+        remote.ServerSampler, "_read_tokens", lambda *each: responses.append(read_tokens(*each)) or responses[-1]
+    )
+    assert_on_policy(train(serve().url, stop=["never 1", "never 2", "never 3", "never 4", *string.printable]))
+    assert any(each.stopped and len(each.ids) < 3 for each in responses)
 
 
 @pytest.mark.slow

@@ -115,6 +115,30 @@ def test_the_turns_of_an_episode_share_one_load_and_its_limit_and_do_not_wait_fo
     assert llm.num_loads == 1 and not llm.resident
 
 
+def test_closing_an_engine_restores_the_cap_on_the_memory_of_torch(sampler, monkeypatch):
+    fractions = [0.9]
+    save_memory_cap = vllm.devices.save_memory_cap
+    monkeypatch.setattr(vllm.devices, "save_memory_cap", lambda _: save_memory_cap(torch.device("cuda", 0)))
+    monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda _: fractions[-1])
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", lambda value, _: fractions.append(value))
+    monkeypatch.setitem(
+        sys.modules, "vllm.model_executor.model_loader.reload.layerwise", SimpleNamespace(LAYERWISE_INFO={})
+    )
+    monkeypatch.setattr(vllm, "gc", SimpleNamespace(unfreeze=lambda: None, collect=lambda: None))
+
+    llm = sample_twice(sampler)
+    llm.wake_up = lambda: fractions.append(0.4)  # vLLM 0.36 caps the memory whenever it wakes.
+    llm.apply_model = lambda _: None
+    vllm.close_engine(sampler._models)
+    assert fractions == [0.9, 0.4, 0.9]
+
+
+def test_vllm_gets_any_number_of_stop_strings(sampler):
+    sampler.generate([Prompt("Why?")], sampling=Sampling(1, stop=tuple("012345")), key=(0,))
+    ((_, parameters),) = vllm._ENGINES[sampler._models]._llm.requests
+    assert len(parameters.stop) == 6 <= int(vllm.os.environ["VLLM_MAX_STOP_STRINGS"])
+
+
 def test_the_matmul_precision_survives_what_vllm_sets():
     torch.set_float32_matmul_precision("high")
     try:

@@ -32,6 +32,8 @@ STATUS_TIMEOUT = 30.0
 """Seconds for a request that computes nothing. A hung server must be noticed before the other ranks stop waiting."""
 LABEL_SECONDS = 5.0
 """Full weights are confirmed this often during a batch, so that a later failure does not void the earlier responses."""
+MAX_STOPS = 4
+"""A server refuses more stop strings by default. Responses are cut at the others after they have arrived."""
 TOKEN_COUNTER = re.compile(r"^vllm:generation_tokens_total\S* (\S+)", re.MULTILINE)
 NEUTRAL_PARAMETERS = {"min_p": 0.0, "repetition_penalty": 1.0, "frequency_penalty": 0.0, "presence_penalty": 0.0}
 """A server takes any parameter that is not sent from the model's generation config."""
@@ -221,6 +223,7 @@ class Server:
 
     def _complete(self, request: dict[str, Any], group: OpenRequests | None = None) -> Choice:
         as_ids = {"return_token_ids": True, "return_tokens_as_token_ids": True}
+        request = request | {"stop": request.get("stop", [])[:MAX_STOPS]}
         choice = self._call("/v1/completions", request | as_ids, group=group)["choices"][0]
         if choice["finish_reason"] not in ("stop", "length") or not choice["token_ids"]:
             raise Unavailable(f"ended a response with the reason {choice['finish_reason']!r}")

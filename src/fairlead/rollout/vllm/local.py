@@ -249,6 +249,7 @@ class _Engine:
             options["distributed_executor_backend"] = "external_launcher"
         elif device.index is not None:
             options["device_ids"] = [device.index]
+        self._restore_memory_cap = devices.save_memory_cap(device)
         with TemporaryDirectory(prefix="fairlead-vllm-") as folder, _preserve_process_state():
             save_config(models, Path(folder))
             self._llm = LLM(
@@ -287,6 +288,7 @@ class _Engine:
             del self._llm
             gc.unfreeze()  # vLLM hides everything that it has built from the collector.
             gc.collect()
+        self._restore_memory_cap()  # vLLM keeps torch out of its cache, and a rank's engine never shuts down.
         devices.release_memory()
 
     @contextmanager
@@ -361,6 +363,7 @@ def _preserve_process_state() -> Iterator[None]:
     numpy_state = numpy.random.get_state()
     allowed = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
+    os.environ["VLLM_MAX_STOP_STRINGS"] = str(2**31)  # Its default of four protects public servers.
     os.environ.setdefault("VLLM_LOGGING_LEVEL", "ERROR")
     try:
         with torch.random.fork_rng(), keep_matmul_precision():
