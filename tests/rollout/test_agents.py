@@ -15,6 +15,7 @@ import openai
 import pytest
 import torch
 from tests.episodes import Chatter, ask, build_models, complete, open_client, user
+from tests.fuzz.schemas import ask_for_schema, chain_references
 from tests.tiny import build_tiny_tokenizer
 
 from fairlead.data.agent_rows import load_agent_rows
@@ -238,6 +239,8 @@ REFUSED = {
     "guided_regex=": {"extra_body": {"guided_regex": "a+"}},
     "max_tokens must be a positive integer, got 0": {"max_tokens": 0},
     "stop must be": {"stop": [""]},
+    "stop has 300 strings": {"stop": list(map(str, range(300)))},
+    "the schema is too complex": ask_for_schema(chain_references(3000)),
     "must end with a message of the user": {"messages": [{"role": "assistant", "content": "a"}]},
     "only text": {"messages": [user([IMAGE])]},
     "the role of a message": {"messages": [{"content": "a"}]},
@@ -259,6 +262,17 @@ def test_a_request_that_training_cannot_serve_is_refused_by_name_and_the_episode
 
     assert list_endings(play(models, solve, rows=ROWS[:1], num_samples=1)) == ["answered"]
     assert len(warnings) == 1 and "was refused: logit_bias=" in warnings[0]
+
+
+def test_a_huge_request_ends_its_episode_without_being_tokenised(models, monkeypatch):
+    monkeypatch.setattr("fairlead.rollout.agents.conversations.encode_request", None)
+
+    def solve(row, url, key):
+        with pytest.raises(openai.BadRequestError, match=r"more than 400 tokens, but data\.max_length is 200"):
+            ask(url, key, [user("the lamp " * 100_000)])
+        return 0
+
+    assert list_endings(play(models, solve, rows=ROWS[:1], num_samples=1)) == ["max_length"]
 
 
 def test_each_episode_has_its_own_key_on_loopback_which_ends_with_it(models):

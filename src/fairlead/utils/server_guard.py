@@ -2,7 +2,7 @@
 
 It rejects cross-origin requests, unknown host names (which prevents DNS rebinding) and, if a key is set, requests
 without that key. Only inference routes are exposed, so a client cannot load another model or reset the server. Media
-must be part of the request.
+must be part of the request, whose size is limited.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ RULES_VARIABLE = "FAIRLEAD_SERVE"
 """The environment variable that passes the rules to a server in another process."""
 ALLOWED_PREFIXES = ("/v1/", "/health", "/metrics", "/version", "/tokenize", "/detokenize")
 """The path prefixes that clients may request."""
+MAX_BODY_BYTES = 64 * 2**20
+MAX_VALUES = 500_000
+"""The values in the JSON of a request. Parsing one costs far more time and memory than parsing a byte of text."""
 
 Application = Callable[[Any, Any, Any], Awaitable[None]]
 
@@ -56,16 +59,16 @@ class Guard:
         rejection = self._check_request(scope["path"], headers)
         if rejection is not None:
             await send_error(send, *rejection)
-        elif scope["path"] == "/v1/models" and self._rules.model is not None:
+        elif self._rules.model is not None and scope["path"] in ("/v1/models", f"/v1/models/{self._rules.model}"):
             entry = {"id": self._rules.model, "object": "model", "created": 0, "owned_by": "fairlead"}
-            await send_json(send, 200, {"object": "list", "data": [entry]})
-        else:
-            await self._forward(scope, receive, send)
+            await send_json(send, 200, {"object": "list", "data": [entry]} if scope["path"] == "/v1/models" else entry)
+        elif (body := await _read_limited_body(int(headers.get("content-length", 0)), receive, send)) is not None:
+            await self._forward(scope, body, receive, send)
 
-    async def _forward(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
-        body = await read_body(receive)
+    async def _forward(self, scope: dict[str, Any], body: bytes, receive: Any, send: Any) -> None:
         parts = [{"type": "http.request", "body": body}]
         try:
+            require_few_values(body)
             with suppress(json.JSONDecodeError, UnicodeDecodeError):  # The engine reports those itself.
                 refuse_references(json.loads(body))
         except (ValueError, RecursionError) as error:
@@ -93,11 +96,34 @@ class Guard:
         return None
 
 
-async def read_body(receive: Any) -> bytes:
-    parts = [await receive()]
-    while parts[-1].get("more_body"):
-        parts.append(await receive())
-    return b"".join(part.get("body", b"") for part in parts)
+def require_few_values(text: bytes) -> None:
+    """Raise ValueError if a JSON text may have too many values. They are estimated without parsing it."""
+    if (count := sum(map(text.count, b",[{"))) > MAX_VALUES:
+        raise ValueError(
+            f"the request has {count:,} commas and opening brackets, and the limit is {MAX_VALUES:,}; send less"
+        )
+
+
+async def _read_limited_body(declared_bytes: int, receive: Any, send: Any) -> bytes | None:
+    """Return the body of a request, or None after refusing it."""
+    body = bytearray()
+    has_more = True
+    while (num_bytes := max(declared_bytes, len(body))) <= MAX_BODY_BYTES:
+        if not has_more:
+            return bytes(body)
+        part = await receive()
+        body += part.get("body", b"")
+        has_more = part.get("more_body", False)
+    body.clear()
+
+    # The refusal is sent at once, but the connection stays open while the client writes. Most clients read only
+    # afterwards, and would report a broken connection instead of the reason.
+    problem = f"the request has at least {num_bytes:,} bytes, and the limit is {MAX_BODY_BYTES >> 20} MB"
+    await send_error(lambda event: send(event | {"more_body": True}), 413, f"{problem}; send less text or fewer images")
+    while has_more:
+        has_more = (await receive()).get("more_body", False)
+    await send({"type": "http.response.body"})
+    return None
 
 
 async def send_error(send: Any, status: int, message: str, code: str | None = None) -> None:

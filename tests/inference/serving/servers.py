@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import http.client
+import json
 import os
 import socket
 import subprocess
@@ -45,6 +47,14 @@ def open_server(model):
         model.scheduler.stop()
         sampling.result()
         server.serving.result()
+
+
+def send_raw(client, body, headers=()):
+    """Send a chat request to the server of ``client``, and return the connection without waiting for the reply."""
+    connection = http.client.HTTPConnection(client.base_url.host, client.base_url.port, timeout=60)
+    content = json.dumps(body).encode() if isinstance(body, dict) else body
+    connection.request("POST", "/v1/chat/completions", content, dict(headers))
+    return connection
 
 
 @contextmanager

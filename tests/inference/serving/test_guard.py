@@ -49,6 +49,7 @@ def test_the_api_key_is_required_if_one_is_set() -> None:
 def test_other_endpoints_are_blocked_and_the_served_model_is_listed() -> None:
     assert make_client().post("/load_model").status_code == 404
     assert [model["id"] for model in make_client().get("/v1/models").json()["data"]] == ["mine"]
+    assert make_client().get("/v1/models/mine").json()["id"] == "mine"
 
 
 def test_rules_reach_another_process_through_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:

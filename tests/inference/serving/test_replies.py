@@ -105,6 +105,12 @@ def test_both_routes_give_the_model_the_same_conversation(caller):
         input=[result], instructions="Be brief.", previous_response_id=first.id, **options
     )
     assert repeated.usage.input_tokens == continued.usage.input_tokens == expected
+
+    references = [{"type": "item_reference", "id": first.output[0].id}, {"id": call.id}]
+    assert caller.responses.create(input=[*items[:2], *references, result], **options).usage.input_tokens == expected
+    assert caller.responses.retrieve(continued.id).to_dict() == continued.to_dict()
+    with pytest.raises(BadRequestError, match=r"item_reference=.* is not among the stored .* store=false"):
+        caller.responses.create(input=[user("When?"), {"id": repeated.output[0].id}], **options)
     with pytest.raises(BadRequestError, match="not among the stored responses"):
         caller.responses.create(input="And?", previous_response_id=repeated.id, **options)
 

@@ -1,19 +1,22 @@
 """Many clients, a client that disconnects, and batches that have to start again."""
 
-import time
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
 
 import openai
 import pytest
 import torch
 from tests.episodes import build_models, user
-from tests.inference.serving.servers import open_server
+from tests.inference.serving.servers import open_server, send_raw
 from tests.tiny import build_tiny_base, build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.inference.serving import scheduler
 from fairlead.inference.serving.served import ServedModel
 from fairlead.models.loading.generation import GenerationSettings
+from fairlead.rollout.protocol.requests import read_chat_request
 from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.utils import devices
 
@@ -46,6 +49,20 @@ def ask_together(client, count=20):
         return list(pool.map(lambda number: ask(client, number), range(count)))
 
 
+def ask_in_one_burst(client, model, count=20):
+    """The first step waits until all requests have arrived, so they overlap however slow the clients are."""
+    arrivals, submit, report = threading.Semaphore(0), model.scheduler.submit, model.scheduler._report
+
+    def report_after_arrivals(*arguments):
+        model.scheduler._report = report
+        assert all(arrivals.acquire(timeout=60) for _ in range(count))
+        report(*arguments)
+
+    model.scheduler.submit = lambda job: (submit(job), arrivals.release())
+    model.scheduler._report = report_after_arrivals
+    return ask_together(client, count)
+
+
 @pytest.fixture(scope="module")
 def alone():
     with open_server(build_model()) as client:
@@ -69,8 +86,9 @@ def test_many_clients_get_the_replies_that_they_would_get_alone(alone, monkeypat
     monkeypatch.setattr(scheduler, "FIXED_STEPS", 16)
     if is_accelerator:  # The host then reads the tokens of several steps at once.
         monkeypatch.setattr("fairlead.rollout.sampling.loop.devices", _Accelerator())
-    with open_server(build_model(can_join=can_join)) as client:
-        assert ask_together(client) == alone
+    model = build_model(can_join=can_join)
+    with open_server(model) as client:
+        assert ask_in_one_burst(client, model) == alone
     assert not can_join or 2 < max(sizes) <= 8
 
 
@@ -87,26 +105,69 @@ def test_the_cache_stays_within_the_free_memory(alone, monkeypatch):
     monkeypatch.setattr(
         scheduler.Decoding, "open_decoder", lambda *each: opened.append(each[1:]) or open_decoder(*each)
     )
-    with open_server(build_model()) as client:
-        assert ask_together(client) == alone
+    model = build_model()
+    with open_server(model) as client:
+        assert ask_in_one_burst(client, model) == alone
     assert max(slots * capacity for slots, capacity in opened) <= 300 and max(opened)[0] > 1
 
 
-def test_a_client_that_disconnects_frees_its_slot(sizes):
+@pytest.mark.parametrize("is_streamed", [True, False])
+def test_a_client_that_disconnects_frees_its_slot(sizes, monkeypatch, is_streamed):
     model = build_model(context_length=100_000)
+    has_started, has_ended = threading.Event(), threading.Event()
+    report, end = model.scheduler._report, model.scheduler._end
+    monkeypatch.setattr(model.scheduler, "_report", lambda *each: (report(*each), has_started.set()))
+    monkeypatch.setattr(model.scheduler, "_end", lambda *each: (end(*each), has_ended.set()))
+
     request = {"model": "m", "messages": [user("a")], "max_tokens": 90_000, "logit_bias": NEVER_END}
     with open_server(model) as client:
-        with client.chat.completions.create(**request, stream=True) as stream:
-            next(stream)
-        with pytest.raises(openai.APITimeoutError):
-            client.chat.completions.create(**request, timeout=0.2)
-
-        deadline = time.monotonic() + 20
-        while model.scheduler._jobs and time.monotonic() < deadline:
-            time.sleep(0.01)
-        sizes.clear()
+        with closing(send_raw(client, request | {"stream": is_streamed})):
+            assert has_started.wait(60)
+            sizes.clear()  # The check at the start has its own steps.
+        assert has_ended.wait(60) and not model.scheduler._jobs
         assert client.chat.completions.create(**request | {"max_tokens": 5}).usage.completion_tokens == 5
-    assert sizes == [1] * 4
+    assert set(sizes) == {1}
+
+
+def sample_with_latecomer(model, num_choices):
+    """Return the jobs in the order of their ends. Those of a short request arrive when the long one has ten tokens."""
+    options = {"messages": [user("the lamp")], "max_tokens": 40, "logit_bias": NEVER_END, "logprobs": True}
+    sample = model._prepare(read_chat_request(options | {"stop": "never said", "frequency_penalty": 1})).sample
+    long = [scheduler.Job(replace(sample, random_item=item), lambda: None, 0) for item in range(num_choices)]
+    late = [scheduler.Job(replace(sample, random_item=99, limit=2), lambda: None, 1)]
+    ended, report = [], model.scheduler._report
+
+    def watch(members, items):
+        ended.extend(model.scheduler._jobs[item] for item in items)
+        if late and len(long[0].response.ids) >= 10:
+            model.scheduler.submit(late.pop())
+        report(members, items)
+        if len(ended) > num_choices:
+            model.scheduler.stop()
+
+    model.scheduler._report = watch
+    for job in long:
+        model.scheduler.submit(job)
+    model.scheduler.run()
+    return ended
+
+
+@pytest.mark.parametrize(("can_join", "is_accelerator"), [(True, False), (True, True), (False, False)])
+def test_a_short_request_takes_a_slot_from_one_with_many_samples_which_stay_the_same(
+    monkeypatch, can_join, is_accelerator
+):
+    def list_tokens(jobs):
+        return {job.request.random_item: (job.response.ids, len(job.response.alternatives)) for job in jobs}
+
+    expected = list_tokens(sample_with_latecomer(build_model(), 6))
+    monkeypatch.setattr(scheduler, "MAX_SLOTS", 4)
+    monkeypatch.setattr(scheduler, "JOIN_COST", float("inf"))
+    if is_accelerator:
+        monkeypatch.setattr("fairlead.rollout.sampling.loop.devices", _Accelerator())
+
+    ended = sample_with_latecomer(build_model(can_join=can_join), 6)
+    assert [job.owner for job in ended] == [1] + [0] * 6
+    assert list_tokens(ended) == expected
 
 
 @pytest.mark.parametrize(

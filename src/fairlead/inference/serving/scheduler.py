@@ -1,13 +1,14 @@
 """Samples the replies of a server in one continuous batch, whose size follows the load and the free memory.
 
 A batch has a fixed number of slots of a fixed length. When it needs more of either, or memory runs out, a new batch
-reads the unfinished replies again and continues them with the same random numbers.
+reads the unfinished replies again and continues them with the same random numbers. Requests share the slots
+equally, so a new request takes a slot from one that has many, whose reply continues later.
 """
 
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
@@ -53,6 +54,8 @@ class Job:
     request: Request
     notify: Callable[[], None]
     """Is called on the sampling thread when the job is over, and after new tokens if it ``is_streamed``."""
+    owner: int
+    """The jobs of one request have the same number."""
     is_streamed: bool = False
     images: Sequence[object] = ()
     """The prompt's images can be read only while these objects exist."""
@@ -79,7 +82,7 @@ class Scheduler:
         self._renderer = renderer
         self._arrivals: SimpleQueue[Job | None] = SimpleQueue()
         self._jobs: dict[int, Job] = {}
-        """The unfinished jobs by their item, in the order of their arrival."""
+        """The unfinished jobs by their item, in the order in which they get slots."""
         self._items = count()
         self._is_stopped = False
         self._token_budget = float("inf")
@@ -122,14 +125,19 @@ class Scheduler:
 
     # --- Jobs ---
 
-    def _receive(self, timeout: float = 0.0) -> list[int]:
-        """Take the jobs that have arrived, and return their items."""
-        items: list[int] = []
+    def _receive(self, timeout: float = 0.0) -> None:
+        """Take the jobs that have arrived. The first job of every request comes first, then the second, and so on."""
         with suppress(Empty):
-            while job := self._arrivals.get(timeout=0.0 if items else timeout):
-                items.append(next(self._items))
-                self._jobs[items[-1]] = job
-        return items
+            while job := self._arrivals.get(timeout=timeout):
+                self._jobs[next(self._items)] = job
+                timeout = 0.0
+
+        num_seen = Counter[int]()
+        places: list[tuple[int, int]] = []
+        for item, job in sorted(self._jobs.items()):
+            places.append((num_seen[job.owner], item))
+            num_seen[job.owner] += 1
+        self._jobs = {item: self._jobs[item] for _, item in sorted(places)}
 
     def _build_request(self, item: int) -> Request:
         job = self._jobs[item]
@@ -185,7 +193,7 @@ class Scheduler:
         devices.release_memory()  # This is outside the except block, which keeps the tensors of the failed pass alive.
 
     def _plan(self) -> _Size:
-        """Return the size for as many of the earliest jobs as fit. It is rounded up, so that it rarely changes."""
+        """Return the size for as many of the first jobs as fit. It is rounded up, so that it rarely changes."""
         capacity = num_jobs = 0
         for job in islice(self._jobs.values(), self._slot_limit):
             needed = max(capacity, MIN_CAPACITY, round_to_power(job.length + HEADROOM))
@@ -218,19 +226,22 @@ class Scheduler:
                     return
 
                 wanted = self._plan()
-                joining = [item for item in islice(self._jobs, wanted.num_slots) if item not in members]
+                chosen = set(islice(self._jobs, wanted.num_slots))
+                joining = sorted(chosen - members)
                 if can_join:
-                    has_slots = len(members) + len(joining) <= min(size.num_slots, wanted.num_slots)
-                    is_outgrown = wanted.capacity > size.capacity or not has_slots
+                    is_outgrown = wanted.capacity > size.capacity or len(chosen) > size.num_slots
                 else:
                     is_worthwhile = prompt_seconds < JOIN_COST * (time.monotonic() - started)
                     is_outgrown = num_steps >= FIXED_STEPS or (bool(joining) and is_worthwhile)
                 if is_outgrown:
                     return
 
-                for item in joining if can_join else ():
-                    batch.add(self._build_request(item))
-                    members.add(item)
+                if can_join:
+                    for item in members - chosen:
+                        batch.remove(item)
+                    for item in joining:
+                        batch.add(self._build_request(item))
+                    members = chosen
 
     def _report(self, members: set[int], ended: Sequence[int]) -> None:
         """Tell the clients of their new tokens, and bring the list of jobs up to date."""

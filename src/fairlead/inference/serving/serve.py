@@ -27,6 +27,8 @@ from fairlead.utils.server_guard import LOOPBACK, Guard, Rules
 ENGINES = ("auto", "vllm", "transformers")
 API_KEY_VARIABLE = "FAIRLEAD_API_KEY"
 """The environment variable that supplies the API key if none is passed."""
+SWITCH_SECONDS = 0.0001
+"""While a thread renders a long prompt, each operation of the sampler waits this long for the GIL, not 5 ms."""
 VLLM_PARSERS = {
     "<function=": "qwen3_coder",
     "<arg_key>": "glm45",
@@ -86,6 +88,7 @@ def serve(
         _run_vllm(open_saved_model(get_merged_folder(path)), name, host, port, rules, options)
     else:
         system.allow_open_files(BACKLOG)
+        sys.setswitchinterval(SWITCH_SECONDS)
         _run_own_server(ServedModel.load(path, pick_device("auto")), _listen(host, port), rules)
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import count
 from typing import Any, Self
 
 import torch
@@ -30,6 +32,7 @@ from fairlead.ops.sampling import stream_key
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.policy import load_policy
 from fairlead.rollout.protocol.fields import RequestError
+from fairlead.rollout.protocol.prompt_length import refuse_huge_prompt
 from fairlead.rollout.protocol.replies import (
     Choice,
     Progress,
@@ -51,6 +54,12 @@ DEFAULT_NEW_TOKENS = 4096
 """The length limit of a request that sets none, unless the model's generation config has a higher one."""
 PENALTIES = ("frequency_penalty", "presence_penalty")
 RANDOM_ITEMS = 2**48
+NUM_THREADS = 32
+MAX_PIXELS = 500_000_000
+"""The pixels of all images of a request. A small file can have very many, which take seconds to decode."""
+MAX_LOGPROBS = 2_000_000
+"""The log-probabilities that a request may ask for. Each takes about a kilobyte while the reply is written."""
+TOO_LONG = "context_length_exceeded"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +89,10 @@ class ServedModel:
         self._context_length = get_max_positions(models.causal.config) or NO_LIMIT
         self._vocab_size = min(len(renderer.tokenizer), models.causal.config.get_text_config().vocab_size)
         self._plain_format = TurnFormat(self._renderer, ())
-        # Long prompts, images and schemas take a while, during which the streams of other clients must continue.
-        self._preparing = ThreadPoolExecutor(1, "fairlead-requests")
+        # Long prompts, images and schemas take a while, during which other clients must not wait.
+        self._threads = ThreadPoolExecutor(NUM_THREADS, "fairlead-requests")
+        self._image_lock = threading.Lock()  # It bounds the memory, and `read_header` is not thread-safe.
+        self._owners = count()
         self.scheduler = Scheduler(models, self._renderer)
 
     @classmethod
@@ -93,7 +104,7 @@ class ServedModel:
 
     async def generate(self, request: ChatRequest) -> Updates:
         loop = asyncio.get_running_loop()
-        prepared = await loop.run_in_executor(self._preparing, self._prepare, request)
+        prepared = await loop.run_in_executor(self._threads, self._prepare, request)
         has_news = asyncio.Event()
 
         def notify() -> None:
@@ -106,7 +117,10 @@ class ServedModel:
         is_greedy = prepared.draws.sampling.top_k == 1  # Equal logits are common in 16 bits, and a seed decides them.
         seed = request.options.get("seed", 0 if is_greedy else secrets.randbits(63))
         items = [stream_key(seed, index) % RANDOM_ITEMS for index in range(request.num_choices)]
-        jobs = [Job(replace(prepared.sample, random_item=item), notify, is_streamed, prepared.images) for item in items]
+        samples = [replace(prepared.sample, random_item=item) for item in items]
+        owner = next(self._owners)
+        jobs = [Job(sample, notify, owner, is_streamed, prepared.images) for sample in samples]
+        num_sent = [0] * len(jobs)
         try:
             for job in jobs:
                 self.scheduler.submit(job)
@@ -114,12 +128,15 @@ class ServedModel:
                 await has_news.wait()
                 has_news.clear()
                 for index, job in enumerate(jobs):
-                    if is_streamed and job.error is None:
-                        yield Progress(index, *self._read_unfinished(prepared, job.response.ids[:]))
+                    if is_streamed and job.error is None and len(ids := job.response.ids[:]) > num_sent[index]:
+                        num_sent[index] = len(ids)
+                        yield Progress(index, *self._read_unfinished(prepared, ids))
+                        await asyncio.sleep(0)  # Sending rarely waits, so other clients would not get a turn.
 
             if error := next((job.error for job in jobs if job.error), None):
                 raise error
-            yield [self._read_choice(prepared, job.response) for job in jobs]
+            choices = (self._read_choice(prepared, job.response) for job in jobs)
+            yield await loop.run_in_executor(self._threads, list, choices)
         finally:
             for job in jobs:
                 job.is_cancelled = True
@@ -131,13 +148,17 @@ class ServedModel:
         format = self._tool_format if request.tools else self._plain_format
         if format is None:
             raise RequestError("this model does not support tools: its chat template has no calls that can be read")
-        images = [self._hold_image(digest, content) for digest, content in request.images.items()]
-        text, ids = self._encode_prompt(request, format)
+        images = self._hold_images(request.images) if request.images else []
+        try:
+            refuse_huge_prompt(request, self._renderer, self._context_length, "the model's context length", TOO_LONG)
+            text, ids = self._encode_prompt(request, format)
+        except FairleadError as error:
+            raise RequestError(error.message) from error
         if not ids:
             raise RequestError("the prompt is empty")
         if len(ids) >= self._context_length:
             problem = f"the prompt has {len(ids)} tokens, but the model's context length is {self._context_length}"
-            raise RequestError(problem, "context_length_exceeded")
+            raise RequestError(problem, TOO_LONG)
 
         settings = self._generation.override(request.options)
         default_limit = max(settings.max_new_tokens or 0, DEFAULT_NEW_TOKENS)
@@ -145,6 +166,11 @@ class ServedModel:
         # Requests with equal settings are sampled in one operation, so similar limits get the same settings.
         sampling = settings.as_sampling(round_to_power(max(limit, DEFAULT_NEW_TOKENS)))
         controls = self._read_controls(request.options, settings)
+        if controls.num_alternatives is not None:
+            num_logprobs = request.num_choices * limit * (1 + controls.num_alternatives)
+            if num_logprobs > MAX_LOGPROBS:
+                problem = f"the reply could have {num_logprobs:,} log-probabilities, and the limit is {MAX_LOGPROBS:,}"
+                raise RequestError(f"{problem}; lower max_tokens, n or top_logprobs")
         if request.structure is not None:
             controls = replace(controls, grammar=build_grammar(request.structure, format, text))
 
@@ -166,16 +192,25 @@ class ServedModel:
             return TurnFormat(self._renderer, (example,))
         return None
 
-    def _hold_image(self, digest: str, content: bytes) -> HeldImage:
-        """Decode an image as training does. It stays in memory, so a client's images are never written to disk."""
+    def _hold_images(self, files: Mapping[str, bytes]) -> list[HeldImage]:
+        """Decode images as training does. They stay in memory, so a client's images are never written to disk."""
         tokenizer = self._renderer.tokenizer
         if not is_multimodal(self._models.causal.config):
             raise RequestError("the request has an image_url, but this model reads only text")
         try:
-            open_processor(tokenizer)
-            codec.read_header(content)
-            is_reduced = choose_image_size(tokenizer) <= codec.REDUCED_SIZE
-            return hold_image(digest, codec.decode_image(content, is_reduced=is_reduced))
+            with self._image_lock:
+                open_processor(tokenizer)
+                is_reduced = choose_image_size(tokenizer) <= codec.REDUCED_SIZE
+                num_pixels = sum(math.prod(codec.read_header(content).size) for content in files.values())
+            if num_pixels > MAX_PIXELS:
+                problem = f"the images have {num_pixels:,} pixels, and the limit is {MAX_PIXELS:,}"
+                raise RequestError(f"{problem}; scale them down")
+
+            images: list[HeldImage] = []
+            for digest, content in files.items():
+                with self._image_lock:
+                    images.append(hold_image(digest, codec.decode_image(content, is_reduced=is_reduced)))
+            return images
         except FairleadError as error:
             raise RequestError(f"an image of the request cannot be read: {error}") from error
 
@@ -189,14 +224,11 @@ class ServedModel:
             return "", request.raw_prompt
 
         prompt = format.escape_results(request.prompt)
-        try:
-            text = self._renderer.prompt_text(prompt)
-            # A marker that a client has typed would open an image in this machine's cache.
-            if not set(list_digests(text)) <= request.images.keys():
-                raise RequestError("a text of the request contains the marker of an image; send it as an image_url")
-            return text, self._renderer.prompt_ids([prompt])[0]
-        except FairleadError as error:
-            raise RequestError(error.message) from error
+        text = self._renderer.prompt_text(prompt)
+        # A marker that a client has typed would open an image in this machine's cache.
+        if not set(list_digests(text)) <= request.images.keys():
+            raise RequestError("a text of the request contains the marker of an image; send it as an image_url")
+        return text, self._renderer.prompt_ids([prompt])[0]
 
     def _read_controls(self, options: Mapping[str, Any], settings: GenerationSettings) -> Controls:
         bias = {token: value for token, value in options.get("logit_bias", {}).items() if value}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
 
@@ -16,6 +17,7 @@ from fairlead.rollout.agents.conversations import Call
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.episodes.turns import Task, join_turns
 from fairlead.rollout.protocol.fields import RequestError
+from fairlead.rollout.protocol.prompt_length import refuse_huge_prompt
 from fairlead.rollout.protocol.replies import Choice, read_choice
 from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.protocol.structure import build_grammar
@@ -102,6 +104,9 @@ class Session:
             raise RequestError(f"the episode has reached max_turns={settings.max_turns}", "max_turns")
 
         format = settings.open_format(request.tools)
+        max_length = settings.renderer.max_length
+        with suppress(DataError):  # The template may accept the messages as the continuation of an earlier call.
+            refuse_huge_prompt(request, settings.renderer, max_length, "data.max_length", "max_length")
         try:
             call = conversations.encode_request(request, self._answered, settings.renderer, format)
         except DataError as error:
@@ -116,7 +121,6 @@ class Session:
         left_in_episode = self.task.limit - self._num_tokens - num_added
         if left_in_episode < 1:
             raise RequestError(f"the episode has reached max_new_tokens={self.task.limit}", "max_new_tokens")
-        max_length = settings.renderer.max_length
         if len(call.prompt_ids) >= max_length:
             problem = f"the request has {len(call.prompt_ids)} tokens, and data.max_length is {max_length}"
             raise RequestError(problem, "max_length")

@@ -132,9 +132,17 @@ class TextCompletion(ChatCompletion):
             fields["logprobs"] = {
                 "tokens": [position["token"] for position in positions],
                 "token_logprobs": [position["logprob"] for position in positions],
-                "top_logprobs": [{top["token"]: top["logprob"] for top in each["top_logprobs"]} for each in positions],
+                "top_logprobs": [self._name_alternatives(best) for _, *best in choice.logprobs],
             }
         return fields
+
+    def _name_alternatives(self, tokens: Sequence[Token]) -> dict[str, float]:
+        """Two tokens can have the same text, such as a letter and its byte. The less likely one is named by its id."""
+        logprobs: dict[str, float] = {}
+        for token in tokens:
+            is_by_id = token.text in logprobs or self.request.options.get("return_tokens_as_token_ids")
+            logprobs[f"token_id:{token.id}" if is_by_id else token.text] = token.logprob
+        return logprobs
 
 
 def write_message(choice: Choice) -> Event:
@@ -154,7 +162,7 @@ def _write_call(call: Mapping[str, Any]) -> Event:
 def write_logprobs(request: ChatRequest, choice: Choice) -> list[Event]:
     def describe(token: Token) -> Event:
         name = f"token_id:{token.id}" if request.options.get("return_tokens_as_token_ids") else token.text
-        return {"token": name, "logprob": token.logprob, "bytes": list(token.text.encode())}
+        return {"token": name, "logprob": token.logprob, "bytes": list(token.content)}
 
     return [describe(sampled) | {"top_logprobs": list(map(describe, best))} for sampled, *best in choice.logprobs]
 

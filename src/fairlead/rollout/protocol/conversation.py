@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fairlead.images.markers import DIGEST_LENGTH, to_marker
-from fairlead.rollout.protocol.fields import RequestError, quote, read_objects
+from fairlead.rollout.protocol.fields import RequestError, parse_json, quote, read_objects
 from fairlead.types import Message, Tools
 from fairlead.utils.request_media import DATA_URL
+
+MAX_MESSAGES = 2048
+"""A chat template is rendered again for each turn of the assistant, so the time grows quadratically."""
 
 
 def read_messages(value: Any) -> tuple[tuple[Message, ...], dict[str, bytes]]:
@@ -19,7 +21,9 @@ def read_messages(value: Any) -> tuple[tuple[Message, ...], dict[str, bytes]]:
     if not value:
         raise RequestError("messages must be a non-empty list")
     images: dict[str, bytes] = {}
-    messages = [_read_message(fields, images) for fields in read_objects(value, "messages")]
+    if len(read_objects(value, "messages")) > MAX_MESSAGES:
+        raise RequestError(f"the request has {len(value):,} messages, and the limit is {MAX_MESSAGES:,}; send fewer")
+    messages = [_read_message(fields, images) for fields in value]
     return _name_results(messages), images
 
 
@@ -88,7 +92,7 @@ def _read_call(call: Mapping[str, Any]) -> dict[str, Any]:
     function = _require_function(call, "a tool call")
     arguments = function.get("arguments") or {}
     try:
-        arguments = json.loads(arguments) if isinstance(arguments, str) else arguments
+        arguments = parse_json(arguments.encode()) if isinstance(arguments, str) else arguments
     except ValueError as error:
         raise RequestError(f"the arguments of a tool call are not valid JSON: {quote(arguments)}") from error
     return {"id": call.get("id"), "type": "function", "function": {"name": function["name"], "arguments": arguments}}

@@ -6,6 +6,11 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from fairlead.utils.server_guard import require_few_values
+
+MAX_DEPTH = 200
+"""Chat templates and JSON encoders recurse into the tools and the arguments of a request."""
+
 
 class RequestError(Exception):
     """A request that gets HTTP 400. If it has reached a limit of its episode, the ``code`` is the episode's ending."""
@@ -18,11 +23,28 @@ class RequestError(Exception):
 def read_options(body: bytes) -> dict[str, Any]:
     """Return the fields of a request that are not null."""
     try:
-        # A tokenizer refuses half of a surrogate pair, which JSON allows.
-        fields = json.loads(json.dumps(json.loads(body), ensure_ascii=False).encode("utf-8", "replace"))
-    except (ValueError, RecursionError) as error:
+        fields = parse_json(body)
+    except ValueError as error:
         raise RequestError(f"the request body is not valid JSON: {error}") from error
     return read_object(fields, "the request body")
+
+
+def parse_json(text: bytes) -> Any:
+    """Raises ValueError if the text is not JSON, has too many values or is nested too deeply."""
+    require_few_values(text)
+    too_deep = ValueError(f"it is nested more than {MAX_DEPTH} levels deep")
+    try:
+        # A tokenizer refuses half of a surrogate pair, which JSON allows.
+        value = json.loads(json.dumps(json.loads(text), ensure_ascii=False).encode("utf-8", "replace"))
+    except RecursionError:
+        raise too_deep from None
+
+    level: list[Any] = [[value]]
+    for _ in range(MAX_DEPTH + 1):
+        children = (child for each in level for child in (each.values() if isinstance(each, dict) else each))
+        if not (level := [child for child in children if isinstance(child, dict | list)]):
+            return value
+    raise too_deep
 
 
 def read_object(value: Any, name: str) -> dict[str, Any]:

@@ -5,12 +5,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import NamedTuple
 
 from fairlead.data.rendering.reasoning import CLOSE, OPEN
 from fairlead.data.rendering.render import Renderer
+from fairlead.errors import DataError
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.protocol.requests import ChatRequest
+from fairlead.rollout.sampling.grammars import open_vocabulary
 from fairlead.rollout.sampling.responses import SampledTokens
 from fairlead.types import Message, Prompt, Rollout
 
@@ -18,6 +21,9 @@ from fairlead.types import Message, Prompt, Rollout
 class Token(NamedTuple):
     id: int
     text: str
+    """Bytes that are only a part of a character are escaped, as in the OpenAI API."""
+    content: bytes
+    """What the token adds to the reply. An end token adds nothing."""
     logprob: float
 
 
@@ -81,8 +87,22 @@ def _count_reasoning_tokens(renderer: Renderer, ids: Sequence[int], reasoning: s
 
 def describe_tokens(renderer: Renderer, sampled: SampledTokens) -> list[list[Token]]:
     positions = sampled.alternatives or [[pair] for pair in zip(sampled.ids, sampled.logprobs, strict=True)]
-    decode = renderer.tokenizer.decode
-    return [[Token(token, decode([token]), logprob) for token, logprob in pairs] for pairs in positions]
+    tokenizer = renderer.tokenizer
+    try:
+        vocabulary = open_vocabulary(tokenizer)
+    except DataError:  # llguidance reads every kind of tokenizer whose tokens can be parts of characters.
+        vocabulary = None
+
+    @cache
+    def spell(token: int) -> tuple[str, bytes]:
+        """Decoding loses the leading space of a text's first token, and replaces half a character."""
+        if vocabulary is None or token >= vocabulary.vocab_size:
+            content = tokenizer.decode([token, token]).removeprefix(tokenizer.decode([token])).encode()
+        else:
+            content = vocabulary.decode_bytes([token])
+        return content.decode(errors="backslashreplace"), b"" if token in renderer.structural else content
+
+    return [[Token(token, *spell(token), logprob) for token, logprob in pairs] for pairs in positions]
 
 
 def cut_unsettled(text: str, markers: Iterable[str]) -> str:
@@ -90,11 +110,11 @@ def cut_unsettled(text: str, markers: Iterable[str]) -> str:
     text = text.rstrip("\ufffd")
     end = len(text)
     for marker in markers:
-        if marker in text:
-            end = min(end, text.index(marker))
-        else:
-            overlap = max(size for size in range(min(len(marker), len(text) + 1)) if text.endswith(marker[:size]))
-            end = min(end, len(text) - overlap)
+        if (start := text.find(marker)) < 0:
+            start = text.find(marker[0], max(0, len(text) - len(marker)))
+            while start >= 0 and not marker.startswith(text[start:]):
+                start = text.find(marker[0], start + 1)
+        end = min(end, start) if start >= 0 else end
     return text[:end]
 
 

@@ -12,6 +12,11 @@ from fairlead.types import Message, Prompt, Tools
 
 MAX_CHOICES = 128
 MAX_TOP_LOGPROBS = 20
+MAX_STOPS = 256
+MAX_STOP_LENGTH = 500
+"""The sampler searches for each stop string after each token, while the other replies of its batch wait."""
+MAX_NAME_LENGTH = 1000
+"""Each chunk of a stream repeats the model's name."""
 RANGES = {
     "temperature": (0, 2),
     "top_p": (0, 1),
@@ -91,7 +96,7 @@ def read_sampling_options(options: Mapping[str, Any], own_options: tuple[str, ..
         elif name in HARMLESS_OPTIONS:
             ignored[name] = HARMLESS_OPTIONS[name]
         else:
-            raise RequestError(f"{name}={quote(value)} is not supported; remove it from the request")
+            raise RequestError(f"{name:.80}={quote(value)} is not supported; remove it from the request")
 
     if options.get("top_logprobs") and not options.get("logprobs"):
         raise RequestError("top_logprobs needs logprobs=true")
@@ -99,17 +104,26 @@ def read_sampling_options(options: Mapping[str, Any], own_options: tuple[str, ..
         require_range(bias, f"logit_bias[{token}]", -100, 100)
     for name, value in read_object(options.get("stream_options", {}), "stream_options").items():
         if value and name != "include_usage":
-            ignored[f"stream_options.{name}"] = "this server reads only include_usage"
+            ignored[f"stream_options.{name:.80}"] = "this server reads only include_usage"
 
-    stop = options.get("stop", [])
-    stop = stop if isinstance(stop, list) else [stop]
-    if not all(isinstance(text, str) and text for text in stop):
-        raise RequestError(f"stop must be one or several non-empty strings, got {quote(options['stop'])}")
+    if len(str(options.get("model"))) > MAX_NAME_LENGTH:
+        raise RequestError(f"model must have at most {MAX_NAME_LENGTH:,} characters, got {quote(options['model'])}")
 
     num_choices = options.get("n", 1)
     require_range(num_choices, "n", 1, MAX_CHOICES, is_integer=True)
     max_tokens = read_count(options, "max_completion_tokens") or read_count(options, "max_tokens")
-    return ChatRequest(options, num_choices, max_tokens, tuple(stop), ignored)
+    return ChatRequest(options, num_choices, max_tokens, _read_stop(options.get("stop", [])), ignored)
+
+
+def _read_stop(value: Any) -> tuple[str, ...]:
+    stop = value if isinstance(value, list) else [value]
+    if not all(isinstance(text, str) and text for text in stop):
+        raise RequestError(f"stop must be one or several non-empty strings, got {quote(value)}")
+    if len(stop) > MAX_STOPS:
+        raise RequestError(f"stop has {len(stop):,} strings, and the limit is {MAX_STOPS}; send fewer")
+    if (length := max(map(len, stop), default=0)) > MAX_STOP_LENGTH:
+        raise RequestError(f"a stop string has {length:,} characters, and the limit is {MAX_STOP_LENGTH}; shorten it")
+    return tuple(stop)
 
 
 def read_chat_request(options: Mapping[str, Any]) -> ChatRequest:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal
 
 from fairlead.rollout.protocol.fields import RequestError, quote, read_count, read_object, read_objects
+from fairlead.utils.server_guard import MAX_BODY_BYTES
 
 Fields = dict[str, Any]
+Kind = Literal["reply", "conversation", "item"]
 
 HISTORY_BYTES = 2**28
 _TEXT_PARTS = ("input_text", "output_text", "reasoning_text", "summary_text")
@@ -18,25 +20,28 @@ _CHAT_ONLY = ("messages", "n", "return_token_ids")
 
 
 class History:
-    """The latest conversations by the id of their last response. They are only kept in memory."""
+    """The latest responses, their conversations and their output items, by id. They are only kept in memory."""
 
     def __init__(self) -> None:
-        self._entries: OrderedDict[str, str] = OrderedDict()
+        self._entries: OrderedDict[tuple[str, Kind], str] = OrderedDict()
         self._num_bytes = 0
 
-    def add(self, identifier: str, messages: Sequence[Fields]) -> None:
-        self._entries[identifier] = json.dumps(messages)
-        self._num_bytes += len(self._entries[identifier])
+    def add(self, identifier: str, kind: Kind, value: Any) -> None:
+        stored = self._entries[identifier, kind] = json.dumps(value)
+        self._num_bytes += len(stored)
         while self._num_bytes > HISTORY_BYTES:
             self._num_bytes -= len(self._entries.popitem(last=False)[1])
 
-    def get(self, identifier: Any) -> list[Fields]:
-        if (stored := self._entries.get(str(identifier))) is None:
+    def find(self, identifier: Any, kind: Kind) -> Any:
+        return json.loads(self._entries.get((str(identifier), kind), "null"))
+
+    def get(self, identifier: Any, kind: Kind, option: str) -> Any:
+        if (value := self.find(identifier, kind)) is None:
             raise RequestError(
-                f"previous_response_id={quote(identifier)} is not among the stored responses; send the whole "
-                "conversation as input"
+                f"{option}={quote(identifier)} is not among the stored responses; send the whole conversation as "
+                "input, as most clients do with store=false"
             )
-        return json.loads(stored)
+        return value
 
 
 def translate_request(options: Mapping[str, Any], history: History) -> tuple[Fields, list[Fields], dict[str, str]]:
@@ -49,8 +54,9 @@ def translate_request(options: Mapping[str, Any], history: History) -> tuple[Fie
     chat = dict(options)
     ignored: dict[str, str] = {}
 
-    earlier = history.get(chat.pop("previous_response_id")) if "previous_response_id" in chat else []
-    conversation = earlier + _translate_input(chat.pop("input", []))
+    previous = chat.pop("previous_response_id", None)
+    earlier = [] if previous is None else history.get(previous, "conversation", "previous_response_id")
+    conversation = earlier + _translate_input(_read_items(chat.pop("input", []), history))
     if not conversation:
         raise RequestError("input must be a text or a non-empty list")
     instructions = [{"role": "system", "content": text}] if (text := chat.pop("instructions", None)) else []
@@ -97,7 +103,19 @@ def _nest(fields: Mapping[str, Any], kind: str) -> Fields:
     return {"type": kind, kind: {name: value for name, value in fields.items() if name != "type" and value is not None}}
 
 
-def _translate_input(value: Any) -> list[Fields]:
+def _read_items(value: Any, history: History) -> Iterator[Fields]:
+    """Yield the items of an input, with the stored item in place of each reference, whose type is optional."""
+    num_bytes = 0
+    for item in read_objects([{"role": "user", "content": value}] if isinstance(value, str) else value, "input"):
+        if item.get("type") == "item_reference" or ("id" in item and not item.get("type") and "role" not in item):
+            item = history.get(item.get("id"), "item", "item_reference")
+            num_bytes += len(json.dumps(item))
+            if num_bytes > MAX_BODY_BYTES:
+                raise RequestError(f"the items that input refers to exceed {MAX_BODY_BYTES >> 20} MB; send fewer")
+        yield item
+
+
+def _translate_input(items: Iterator[Fields]) -> list[Fields]:
     """A reply consists of an item for its reasoning, one for its text and one per call. They become one message."""
     messages: list[Fields] = []
 
@@ -107,7 +125,7 @@ def _translate_input(value: Any) -> list[Fields]:
             messages.append({"role": "assistant"})
         return messages[-1]
 
-    for item in read_objects([{"role": "user", "content": value}] if isinstance(value, str) else value, "input"):
+    for item in items:
         kind = item.get("type") or "message"
         if kind == "message" and item.get("role") == "assistant":
             open_reply("content")["content"] = _translate_content(item.get("content"))

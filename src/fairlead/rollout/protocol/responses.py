@@ -55,9 +55,6 @@ class Response:
     def write_reply(self, choices: Sequence[Choice]) -> Event:
         (choice,) = choices
         message = write_message(choice)
-        if self._head["store"]:
-            self._history.add(self._head["id"], [*self._conversation, message])
-
         output: list[Event] = []
         if reasoning := self._sent.get("reasoning") or message.get("reasoning_content"):
             output.append(self._write_item("reasoning", reasoning))
@@ -70,6 +67,12 @@ class Response:
         reply = self._head | {"status": "completed", "output": output, "usage": _count_tokens(choice)}
         if choice.finish_reason == "length":
             reply |= {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}}
+
+        if self._head["store"]:
+            self._history.add(reply["id"], "reply", reply)
+            self._history.add(reply["id"], "conversation", [*self._conversation, message])
+            for item in output:
+                self._history.add(item["id"], "item", item)
         return reply
 
     def write_progress(self, progress: Progress) -> Iterator[Event]:

@@ -18,7 +18,7 @@ from fairlead.rollout.protocol.requests import ChatRequest
 from fairlead.rollout.protocol.response_requests import History
 from fairlead.rollout.protocol.responses import Response
 from fairlead.utils import messages
-from fairlead.utils.server_guard import Application, Guard, Rules, read_body, send_error, send_json
+from fairlead.utils.server_guard import Application, Guard, Rules, send_error, send_json
 from fairlead.utils.threads import start_thread
 
 ROUTES = ("/v1/chat/completions", "/v1/responses", "/v1/completions")
@@ -49,13 +49,15 @@ class Responder:
         method, path = scope["method"], scope["path"]
         if (method, path) == ("GET", "/health"):
             return await send_json(send, 200, {"status": "ok"})
+        if method == "GET" and (stored := backend.history.find(path.removeprefix("/v1/responses/"), "reply")):
+            return await send_json(send, 200, stored)
         if method != "POST" or path not in ROUTES:
             error = RequestError(f"there is no route {method} {path}; POST to one of {', '.join(ROUTES)}")
             self._on_refusal(error)
             return await send_error(send, 404, str(error))
 
-        # Once the body has been read, the only further message is that the connection has ended.
-        answering = asyncio.ensure_future(self._answer(backend, path, await read_body(receive), send))
+        # The guard passes the body on in one piece. The only further message is that the connection has ended.
+        answering = asyncio.ensure_future(self._answer(backend, path, (await receive())["body"], send))
         disconnect = asyncio.ensure_future(receive())
         try:
             await asyncio.wait((answering, disconnect), return_when=asyncio.FIRST_COMPLETED)

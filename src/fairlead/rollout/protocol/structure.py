@@ -18,12 +18,16 @@ from fairlead.errors import DataError
 from fairlead.rollout.episodes.turn_format import TurnFormat
 from fairlead.rollout.protocol.fields import RequestError
 from fairlead.rollout.protocol.requests import Structure
+from fairlead.rollout.sampling import schema_trial
 from fairlead.rollout.sampling.grammars import Grammar, open_vocabulary
 from fairlead.types import Message, Prompt, Tools
 from fairlead.utils import messages
 
 Markup = list[str | int]
 """Characters, and the ids of special tokens. A grammar never confuses such a token with its text."""
+
+MAX_SCHEMA_LENGTH = 2**20
+"""The characters of all schemas that constrain one reply."""
 
 _ANY_TEXT = "/(?s:.*)/"
 _SPACE = r"/[ \n]{1,2}/?"
@@ -41,6 +45,7 @@ def build_grammar(structure: Structure, format: TurnFormat, prompt_text: str) ->
     reasoning = format.renderer.reasoning_format
     described = json.dumps([structure.schema, structure.tools, structure.allows_several_calls, structure.is_strict])
     try:
+        _require_short_schemas(len(described))
         return _compile(described, format, reasoning.is_opened_by(prompt_text), reasoning.is_closed_by(prompt_text))
     except DataError as error:
         option = "tool_choice" if structure.schema is None else "response_format"
@@ -50,12 +55,29 @@ def build_grammar(structure: Structure, format: TurnFormat, prompt_text: str) ->
 @lru_cache(64)
 def _compile(described: str, format: TurnFormat, is_opened: bool, is_closed: bool) -> Grammar:
     renderer = format.renderer
-    source = _Writer(renderer, format.syntax).write(Structure(*json.loads(described)), is_opened, is_closed)
+    writer = _Writer(renderer, format.syntax)
+    source = writer.write(Structure(*json.loads(described)), is_opened, is_closed)
+    if not _is_within_limits(tuple(writer.schemas)):
+        raise DataError(
+            f"the schema is too complex: compiling it exceeds {schema_trial.COMPILE_SECONDS:g} seconds, "
+            f"{schema_trial.MEMORY_BYTES >> 30} GB or the stack, or applying it is too slow; use fewer nested "
+            "references, properties or patterns"
+        )
+
     grammar = Grammar(source, renderer.tokenizer, renderer.ends)
     if grammar.warnings:
         unenforced = "; ".join(grammar.warnings)
         messages.log(f"a part of a schema is not enforced, which strict=true would refuse: {unenforced:.300}")
     return grammar
+
+
+_is_within_limits = lru_cache(64)(schema_trial.is_within_limits)
+"""A client that repeats a refused schema is refused at once."""
+
+
+def _require_short_schemas(length: int, limit: int = MAX_SCHEMA_LENGTH) -> None:
+    if length > limit:
+        raise DataError(f"the schemas have {length:,} characters, and the limit is {limit:,}; send smaller ones")
 
 
 class _Writer:
@@ -65,6 +87,8 @@ class _Writer:
         self._renderer = renderer
         self._syntax = syntax
         self._rules: list[str] = []
+        self.schemas: list[str] = []
+        """The JSON text of each schema in the rules."""
         vocabulary = open_vocabulary(renderer.tokenizer)
         added = renderer.tokenizer.added_tokens_decoder
         self._specials = {str(text): token for token, text in added.items() if vocabulary.is_special_token(token)}
@@ -129,7 +153,10 @@ class _Writer:
 
     def _write_json(self, schema: Mapping[str, Any], *, is_strict: bool) -> str:
         options = {"whitespace_pattern": _JSON_SPACE, "lenient": not is_strict, "coerce_one_of": not is_strict}
-        return self._add_rule(f"%json {json.dumps({**schema, 'x-guidance': options})}")
+        self.schemas.append(json.dumps({**schema, "x-guidance": options}))
+        # In a call with markup, each argument has its own copy of the tool's definitions.
+        _require_short_schemas(sum(map(len, self.schemas)), 16 * MAX_SCHEMA_LENGTH)
+        return self._add_rule(f"%json {self.schemas[-1]}")
 
     # --- Tool calls ---
 
@@ -196,7 +223,7 @@ class _Writer:
 
         def write_argument(key: str, value: Any) -> str:
             value = value if isinstance(value, dict) else {}
-            options = [value, *value.get("anyOf", ())]
+            options = [value, *_read_list(value, "anyOf")]
             is_text = any("string" in str(option.get("type")) for option in options if isinstance(option, dict))
             if value.get("type") == "boolean":  # Some templates write True and False.
                 spellings = (self._split(_cut(render((each, 1)), _KEYS)[1]) for each in (True, False))
@@ -205,7 +232,7 @@ class _Writer:
             if not is_text or quote == ['"'] or not (quote or end):
                 written = self._write_json(definitions | value, is_strict=is_strict)
                 return f"{self._write_literal([*key, *before_json])} {written} {self._write_literal(end)}"
-            if choices := value.get("enum"):
+            if choices := _read_list(value, "enum"):
                 written = " | ".join(self._write_literal([*str(choice), *quote, *end]) for choice in choices)
             elif quote == ["'"]:
                 written = _PYTHON_TEXT
@@ -214,7 +241,7 @@ class _Writer:
             return f"{self._write_literal([*key, *before_text])} ({written})"
 
         # Going backwards, `first` is the rest of the call if no argument has been written, and `rest` if one has.
-        required = schema.get("required") or ()
+        required = _read_list(schema, "required")
         separator = self._write_literal(between[len(end) :])
         rest = self._write_literal(tail[len(end) :])
         first: list[str] = []
@@ -227,6 +254,13 @@ class _Writer:
         if not (first and required):
             calls.append(self._write_literal(self._split(render(()))))
         return " | ".join(calls)
+
+
+def _read_list(schema: Mapping[str, Any], keyword: str) -> list[Any]:
+    value = schema.get(keyword) or []
+    if not isinstance(value, list):
+        raise DataError(f"{keyword} must be a list, got {value!r:.80}")
+    return value
 
 
 def _cut(text: str, parts: Sequence[str]) -> list[str]:

@@ -42,6 +42,7 @@ class Controller:
         self._sampling = sampling
         self._response = response
         self._state = GrammarState(controls.grammar) if controls.grammar else None
+        self._bias: Tensor | None = None
         self._counts = Counter[int]()
         self._seen = {token for token in prompt if token >= 0}  # The ids of an image are negative.
         for token in response.ids:
@@ -55,12 +56,14 @@ class Controller:
             values = logits[seen]
             logits[seen] = values * controls.repetition_penalty ** -values.sign()
 
-        changes = dict(controls.logit_bias)
-        if controls.frequency_penalty or controls.presence_penalty:
-            for token, count in self._counts.items():
-                changes[token] = changes.get(token, 0) - count * controls.frequency_penalty - controls.presence_penalty
-        if changes:
-            logits[list(changes)] += logits.new_tensor(list(changes.values()))
+        if controls.logit_bias:
+            if self._bias is None:  # It may name every token, which is too slow to convert at each step.
+                self._bias = torch.zeros_like(logits)
+                self._bias[list(controls.logit_bias)] = logits.new_tensor(list(controls.logit_bias.values()))
+            logits += self._bias
+        if self._counts and (controls.frequency_penalty or controls.presence_penalty):
+            penalties = [n * controls.frequency_penalty + controls.presence_penalty for n in self._counts.values()]
+            logits[list(self._counts)] -= logits.new_tensor(penalties)
 
         if self._state is not None:
             mask = self._state.compute_mask()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from fairlead.errors import DataError
+from fairlead.rollout.sampling.schema_trial import STACK_BYTES, call_with_stack
 from fairlead.utils import messages
 
 _VOCABULARIES: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
@@ -38,7 +40,8 @@ class Grammar:
         self.source = source
         self.ends = tuple(ends)
         self.vocabulary = open_vocabulary(tokenizer)
-        self.start = LLMatcher(self.vocabulary, source, log_level=0)
+        # With a larger stack than that of the trial, a schema that has passed it cannot end this process.
+        self.start = call_with_stack(partial(LLMatcher, self.vocabulary, source, log_level=0), 2 * STACK_BYTES)
         if self.start.is_error():
             first_line = self.start.get_error().partition("\n")[0]
             raise DataError(first_line.partition("failed to compile JSON schema: ")[2] or first_line)

@@ -137,7 +137,7 @@ class ContinuousBatch:
     def follow(self, requests: Sequence[Request]) -> Generator[tuple[int, list[int]]]:
         """Yield the number of steps and the items that have ended, whenever the host has read new tokens.
 
-        The requests bring their own responses. Between two yields, the caller may `add` requests.
+        The requests bring their own responses. Between two yields, the caller may `add` and `remove` requests.
         """
         for tokens in self._decode(requests, self._interval, lambda _: None):
             ended = self._take_ended() if self._ended or len(self._log) >= FLUSH_EVERY else {}
@@ -149,6 +149,10 @@ class ContinuousBatch:
         """Let a request take the next free slot. This needs a `SlotDecoder`."""
         self._requests[request.item] = request
         self._waiting.append(request)
+
+    def remove(self, item: int) -> None:
+        """Free the slot of an unfinished response. It can be added again after the next yield."""
+        del self._rows[item], self._requests[item]
 
     def _decode(self, requests: Sequence[Request], interval: int, advance: Advance) -> Iterator[list[list[int]]]:
         """Yield the tokens [steps, rows] of up to ``interval`` steps at a time, which run without the host waiting."""
@@ -167,7 +171,6 @@ class ContinuousBatch:
             self._log.read_candidates()
             for step_tokens in tokens:
                 self._record_step(dict(zip(items, step_tokens, strict=True)), advance)
-            finished = {item for item in items if item not in self._rows}
             if self._turns is not None:
                 self._submit_turns(self._turns)
                 is_idle = not self._rows and not waiting
@@ -179,6 +182,7 @@ class ContinuousBatch:
             if not self._rows and not waiting:
                 return
 
+            finished = {item for item in items if item not in self._rows}
             inputs = self._decoder.replace_rows(steps[-1], finished, waiting)
             compute = partial(self._decoder.step, inputs)
             if finished or len(inputs) != len(items):
@@ -290,8 +294,7 @@ class ContinuousBatch:
             response = request.response or SampledTokens()
             stops = Stops(self._renderer, adapted.stop, 1) if adapted.stop else None
             if stops is not None:
-                for token in response.ids:
-                    stops.add([0], [token])
+                stops.resume(0, response.ids)
 
             controller = request.controls and Controller(request.controls, sampling, request.prompt, response)
             records = draws.records_candidates and is_truncated(sampling)

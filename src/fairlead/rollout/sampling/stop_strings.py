@@ -29,6 +29,10 @@ class Stops:
         self._tails: list[list[int]] = [[] for _ in range(rows)]
         self.stopped: set[int] = set()
 
+    def resume(self, row: int, ids: Sequence[int]) -> None:
+        """Continue a response that already has these tokens, and no stop string."""
+        self._tails[row] = [token for token in ids if token not in self._structural_ids][-self._window :]
+
     def add(self, rows: Sequence[int], tokens: Sequence[int]) -> list[bool]:
         """Append one token to each of the given rows, and return whether it completes a stop string."""
         for row, token in zip(rows, tokens, strict=True):
