@@ -19,7 +19,11 @@ import pytest
 import uvicorn
 from tests.inference.serving.servers import free_port
 
+from fairlead.apps.studio import labels as labels_module
 from fairlead.apps.studio.app import create_app
+from fairlead.apps.studio.labels import Labels
+from fairlead.apps.studio.task_routes import build_export
+from fairlead.data.sources.labels import FILE
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 needs_browser = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromium on the path")
@@ -119,3 +123,30 @@ def vote(page: Any, key: str) -> None:
     shown = page.wait_for_selector("[data-choice]:enabled")
     page.keyboard.press(key)
     shown.wait_for_element_state("hidden")
+
+
+@pytest.fixture
+def labels(tmp_path, monkeypatch):
+    monkeypatch.setattr(labels_module, "REPEAT_PROBABILITY", 0.0)
+    store = Labels(tmp_path / FILE)
+    store.create("tea", "Be kind.")
+    store.add(
+        "tea", [(f"q{n}", [{"text": "Yes.", "model": "new"}, {"text": "No.", "model": "base"}]) for n in range(50)]
+    )
+    return store
+
+
+def choose(scope, text):
+    scope.locator(".answer", has_text=text).get_by_role("button").click()
+
+
+def write(page, response, reason):
+    page.get_by_text("Write a better response").click()
+    page.get_by_label("Your response").fill(response)
+    page.get_by_label("Reason").fill(reason)
+    page.keyboard.press("Enter")
+
+
+def read_export(labels, task="tea"):
+    pairs, written = build_export(labels, task).values()
+    return [(row["chosen"], row.get("reason")) for row in pairs], [row["response"] for row in written]

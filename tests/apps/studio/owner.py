@@ -44,6 +44,13 @@ class Owner:
             item = self.post("vote", task=task, person="me", **label, **scope)
 
 
+def ask(owner, text="Do you like tea?", name=None, **settings):
+    """Send a message, and return the conversation's name with the finished exchange."""
+    name = name or owner.post("chats", settings={"model": "policy", "max_new_tokens": 5, "temperature": 0})["id"]
+    assert owner.post("chat/send", id=name, text=text, settings=settings) is None
+    return name, owner.wait_for(lambda state: not state["is_generating"], "chat", id=name)["exchanges"][-1]
+
+
 @pytest.fixture
 def commands(monkeypatch):
     """Record each command, and write what it would. If `end` is changed, a job ends in that way without any output."""

@@ -4,7 +4,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from tests.apps.studio.owner import Owner
+from tests.apps.studio.owner import Owner, ask
 from tests.census.models import save_checkpoint
 from tests.evaluation.conftest import runs as runs
 
@@ -19,13 +19,6 @@ def owner(runs, tmp_path):
     (tmp_path / "policy").symlink_to(runs.policy)
     (tmp_path / "other").symlink_to(runs.reference)
     return Owner(tmp_path)
-
-
-def ask(owner, text="Do you like tea?", name=None, **settings):
-    """Send a message, and return the conversation's name with the finished exchange."""
-    name = name or owner.post("chats", settings={"model": "policy", "max_new_tokens": 5, "temperature": 0})["id"]
-    assert owner.post("chat/send", id=name, text=text, settings=settings) is None
-    return name, owner.wait_for(lambda state: not state["is_generating"], "chat", id=name)["exchanges"][-1]
 
 
 def test_a_model_responds_and_an_error_keeps_the_question(owner):

@@ -7,7 +7,8 @@ import pytest
 from playwright.sync_api import expect
 from tests.apps.align.files import COLD, KIND, save_model
 from tests.apps.studio.browsing import browser as browser
-from tests.apps.studio.browsing import needs_browser, vote
+from tests.apps.studio.browsing import choose, needs_browser, read_export, vote, write
+from tests.apps.studio.browsing import labels as labels
 from tests.apps.studio.browsing import page as page
 from tests.apps.studio.browsing import url as url
 from tests.apps.studio.owner import commands as commands
@@ -15,41 +16,11 @@ from tests.results.report.run_directories import write_run
 
 from fairlead.apps.studio import chat
 from fairlead.apps.studio import labels as labels_module
-from fairlead.apps.studio.labels import Labels
-from fairlead.apps.studio.task_routes import build_export
 from fairlead.config.files import parse_override
 from fairlead.data.sources import read_rows
-from fairlead.data.sources.labels import FILE
 
 pytestmark = needs_browser
 expect.set_options(timeout=30_000)
-
-
-@pytest.fixture
-def labels(tmp_path, monkeypatch):
-    monkeypatch.setattr(labels_module, "REPEAT_PROBABILITY", 0.0)
-    store = Labels(tmp_path / FILE)
-    store.create("tea", "Be kind.")
-    store.add(
-        "tea", [(f"q{n}", [{"text": "Yes.", "model": "new"}, {"text": "No.", "model": "base"}]) for n in range(50)]
-    )
-    return store
-
-
-def choose(scope, text):
-    scope.locator(".answer", has_text=text).get_by_role("button").click()
-
-
-def write(page, response, reason):
-    page.get_by_text("Write a better response").click()
-    page.get_by_label("Your response").fill(response)
-    page.get_by_label("Reason").fill(reason)
-    page.keyboard.press("Enter")
-
-
-def read_export(labels, task="tea"):
-    pairs, written = build_export(labels, task).values()
-    return [(row["chosen"], row.get("reason")) for row in pairs], [row["response"] for row in written]
 
 
 def test_a_corrected_file_is_the_one_that_is_trained_on(page, url, tmp_path, commands):

@@ -4,9 +4,8 @@ import random
 
 import pytest
 from starlette.testclient import TestClient
-from tests.apps.studio.owner import Owner
+from tests.apps.studio.owner import Owner, ask
 from tests.apps.studio.owner import commands as commands
-from tests.apps.studio.test_chat import ask
 from tests.results.report.run_directories import write_run
 
 from fairlead.apps.studio import chat

@@ -3,18 +3,18 @@
 import pytest
 from playwright.sync_api import expect
 from tests.apps.studio.browsing import browser as browser
-from tests.apps.studio.browsing import needs_browser, vote
+from tests.apps.studio.browsing import choose, needs_browser, read_export, vote, write
+from tests.apps.studio.browsing import labels as labels
 from tests.apps.studio.browsing import page as page
 from tests.apps.studio.browsing import url as url
 from tests.apps.studio.owner import commands as commands
-from tests.apps.studio.test_corrections import choose, read_export, write
-from tests.apps.studio.test_corrections import labels as labels
 from tests.results.report.run_directories import write_run
 
 from fairlead.apps.studio import chat
 from fairlead.data.sources.labels import Kind
 
 pytestmark = [needs_browser, pytest.mark.slow]
+expect.set_options(timeout=30_000)
 
 
 def lose_the_next_reply(page, route):
