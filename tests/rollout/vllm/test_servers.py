@@ -102,7 +102,7 @@ def test_responses_end_at_more_stop_strings_than_a_server_accepts(serve, train, 
     monkeypatch.setattr(
         remote.ServerSampler, "_read_tokens", lambda *each: responses.append(read_tokens(*each)) or responses[-1]
     )
-    assert_on_policy(train(serve().url, stop=["never 1", "never 2", "never 3", "never 4", *string.printable]))
+    assert_on_policy(train(serve().url, stop=["never 1", "never 2", "never 3", "never 4", *string.ascii_letters]))
     assert any(each.stopped and len(each.ids) < 3 for each in responses)
 
 
