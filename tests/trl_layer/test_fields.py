@@ -11,7 +11,7 @@ from transformers import TrainingArguments
 from fairlead import FairleadError, trl
 from fairlead.trl.job import build_job
 from fairlead.trl.older import list_older_fields
-from fairlead.trl.settings import READ_BY_SCRIPTS
+from fairlead.trl.settings import READ_BY_SCRIPTS, convert_fields, list_changed_fields
 
 KINDS = ["SFT", "DPO", "KTO", "ORPO", "Reward", "GRPO", "RLOO"]
 OUTPUT_FIELDS = """
@@ -198,3 +198,13 @@ def test_an_unsupported_option_inside_a_field_is_refused_by_name(
 def test_a_supported_option_inside_a_field_becomes_a_setting(base, values, section, key, expected):
     (recipe, *_), _ = describe_job("GRPO", base, values)
     assert recipe[section][key] == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_warned"),
+    [({"max_prompt_length": 64}, True), ({"max_prompt_length": 64, "beta": 0.04}, False), ({}, False)],
+)
+def test_an_older_grpo_script_is_warned_that_it_gets_no_kl_penalty(fields, is_warned):
+    args = trl.GRPOConfig(use_cpu=True, max_completion_length=8, **fields)
+    _, notes = convert_fields("grpo", args, list_changed_fields(args, trl.GRPOConfig))
+    assert any(note.startswith("warning") and "beta=0.0" in note for note in notes) == is_warned

@@ -208,6 +208,7 @@ def _describe_readings(args: Any, changed: Mapping[str, Any]) -> list[str]:
     notes: list[str] = []
     if _smooths_sigmoid(args):
         notes.append("label_smoothing gives conservative DPO, as up to TRL 0.28; later versions ignore it")
+    notes += _warn_of_changed_defaults(args, changed)
     if _counts_prompts(args):
         notes.append("num_generations does not divide the batch, so the batch size counts prompts, as in TRL 0.14")
     if args.push_to_hub and changed.get("hub_strategy") in ("checkpoint", "all_checkpoints"):
@@ -217,6 +218,21 @@ def _describe_readings(args: Any, changed: Mapping[str, Any]) -> list[str]:
     if isinstance(args, configs.OnlineConfig) and args.metric_for_best_model in ("loss", "eval_loss"):
         notes.append("metric_for_best_model is eval_reward, because the loss of a policy gradient ranks no models")
     return notes
+
+
+def _warn_of_changed_defaults(args: Any, changed: Mapping[str, Any]) -> list[str]:
+    """A removed field shows that a script was written for an older TRL, but not for which one."""
+    own_fields = list_older_fields(type(args)).keys() - list_older_fields(configs.TrainingArguments).keys()
+    removed = [name for name in changed if name in own_fields] + sorted(getattr(args, "moved_arguments", ()))
+    names = ["max_completion_length" if isinstance(args, configs.OnlineConfig) else "max_length"]
+    names += ["beta"] if isinstance(args, configs.GRPOConfig) else []
+    defaults = [f"{name}={getattr(args, name)}" for name in names if name not in (*changed, *removed)]
+    if not removed or not defaults or args.fairlead_auto:
+        return []
+    return [
+        f"warning: {removed[0]} is from an older TRL, whose defaults may have differed. This run uses TRL 1.20's "
+        f"{' and '.join(defaults)}; if the script relied on other values, set them"
+    ]
 
 
 def _list_refusals(args: Any) -> dict[str, str]:
