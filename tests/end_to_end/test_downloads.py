@@ -126,10 +126,10 @@ def test_a_recipe_downloads_its_model_and_prepares_its_data(hub):
     assert "gsm8k: openai/gsm8k" in result.stderr
 
 
-def test_the_default_data_folder_is_not_looked_up_on_the_hub(tmp_path, monkeypatch):
+def test_a_missing_prepared_folder_is_not_looked_up_on_the_hub(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(DataError, match="data/gsm8k does not exist") as raised:
-        fairlead.train("grpo")
+        fairlead.train("grpo", model="any", data="data/gsm8k")
     assert "fairlead prepare gsm8k --out data/gsm8k" in raised.value.hint
 
 

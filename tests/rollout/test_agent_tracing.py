@@ -2,12 +2,14 @@
 
 import os
 import subprocess
+from pathlib import Path
 
 import pytest
-from tests.end_to_end.test_agents import PACKAGES, ROOT, needs_packages
 
 from fairlead.rollout.agents.agent import TRACING_VARIABLE, Agent
 
+ROOT = Path(__file__).parents[2]
+PYTHON = ROOT / ".venv-beside/agents/bin/python"
 SCRIPT = """
 import sys, threading
 from concurrent.futures import Future
@@ -48,12 +50,12 @@ def test_tracing_is_disabled_unless_the_user_has_chosen(before, after, monkeypat
 
 
 @pytest.mark.slow
-@needs_packages
+@pytest.mark.skipif(not PYTHON.exists(), reason="the Agents SDK is not here: make test-envs")
 @pytest.mark.parametrize(
     ("setup", "is_sent"),
     [("", False), ("solve({'name': 'earlier'}, '', '')", False), ("agents.set_tracing_disabled(False)", True)],
 )
 def test_the_sdk_sends_traces_only_on_request(setup, is_sent):
     variables = os.environ | {TRACING_VARIABLE: "", "NO_PROXY": "127.0.0.1", "PYTHONPATH": str(ROOT / "src")}
-    output = subprocess.check_output([PACKAGES / "python", "-c", SCRIPT, setup], env=variables, text=True)
+    output = subprocess.check_output([PYTHON, "-c", SCRIPT, setup], env=variables, text=True)
     assert output.strip() == str(is_sent)

@@ -32,7 +32,7 @@ from fairlead.run.arguments import AgentFunction, EnvironmentFactory, Location, 
 from fairlead.run.cost.show import announce_cost
 from fairlead.run.ending.result import JudgedResult
 from fairlead.run.inputs.command import describe_restart
-from fairlead.run.inputs.data import describe_unpinned, require_model_and_data, require_prepared
+from fairlead.run.inputs.data import describe_unpinned, require_model_and_data
 from fairlead.run.inputs.images import update_image_cache
 from fairlead.run.inputs.in_memory import (
     INITIAL_WEIGHTS,
@@ -366,7 +366,6 @@ def _report_default_paths(resolved: ResolvedRecipe, inputs: PythonInputs, report
     data_path = resolved.recipe.data.path
     if data_path is not None and inputs.data is None and not resolved.is_chosen("data.path"):
         report(f"using the recipe's default {data_path}; override it with data.path=...")
-        require_prepared(str(data_path))
 
 
 def evaluate_stage(resolved: ResolvedRecipe, inputs: PythonInputs, folder: Path) -> dict[str, float]:

@@ -106,7 +106,7 @@ def test_a_rare_correction_needs_a_decision_and_can_become_the_chosen_response(p
 
     with pytest.raises(DataError, match="edit could have facts that the prompt needs, or another response") as raised:
         plan(build_row)
-    text = format_plan(plan(lambda number: build_row(number, -1), read_hinted_settings(raised.value)[1]))
+    text = format_plan(plan(lambda number: build_row(number, -1), read_hinted_settings(raised.value)[0]))
     assert "columns: prompt, response (rejected response), edit (chosen response)" in text
 
 
@@ -117,7 +117,8 @@ def test_facts_outside_the_question_need_a_decision_and_then_reach_the_model(pla
 
     with pytest.raises(DataError, match="Body could have facts") as raised:
         plan(build_row)
-    text = format_plan(plan(build_row, read_hinted_settings(raised.value)[0]))
+    assert read_hinted_settings(raised.value)[-1] == {"data.columns": {"context": "COLUMN"}}
+    text = format_plan(plan(build_row, {"data.columns": {"context": "Body"}}))
     assert "Body (prompt), Question (prompt); for the reward only: Answer" in text
 
 

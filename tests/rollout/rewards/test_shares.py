@@ -4,13 +4,26 @@ from datetime import date
 
 import pytest
 from tests.ranks import launch_ranks, run_on_ranks
-from tests.rollout.rewards.test_calling import QUICK, build_rollouts
+from tests.tiny import build_tiny_tokenizer
 
 import fairlead
+from fairlead.data.rendering.render import Renderer
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rewards.load import call_reward
+from fairlead.types import Prompt, Rollout
 
 TEXTS = ["aaa", "a", "aaaaa", "aa", "aaaa"]
+SCRATCH = {"architecture": "llama", "hidden_size": 16, "num_layers": 1, "num_heads": 2, "vocab_size": 300}
+QUICK = {"model.scratch": SCRATCH, "grpo.max_new_tokens": 4, "train.num_samples": 0, "tracking.console": False}
+
+
+def build_rollouts(texts):
+    renderer = Renderer(build_tiny_tokenizer(), template="plain", max_length=64)
+    rollouts = []
+    for number, text in enumerate(texts):
+        ids = tuple(renderer.tokenizer.encode(text, add_special_tokens=False))
+        rollouts.append(Rollout(Prompt(f"{number}?", {"day": date(2026, 1, 1)}), (), ids, (), True, text))
+    return rollouts, renderer
 
 
 def rank_by_length(completions, day, **_):
@@ -27,8 +40,7 @@ def count_samples(outputs):
 
 
 def test_a_function_sees_the_samples_of_all_ranks(tmp_path):
-    rows = [{"prompt": f"{number}?", "day": date(2026, 1, 1)} for number in range(5)]
-    rollouts, renderer = build_rollouts(rows, TEXTS)
+    rollouts, renderer = build_rollouts(TEXTS)
     expected = [
         (rank_by_length, [2, 0, 4, 1, 3]),
         ({"function": rank_by_length, "batch_size": 3}, [1, 0, 2, 0, 1]),
@@ -46,7 +58,7 @@ def test_a_function_sees_the_samples_of_all_ranks(tmp_path):
 
 
 def test_the_error_of_the_scoring_rank_reaches_the_others(tmp_path):
-    rollouts, renderer = build_rollouts([{"prompt": "?"}], ["a"])
+    rollouts, renderer = build_rollouts(["a"])
 
     def score(ranks):
         with ranks.shared_errors():

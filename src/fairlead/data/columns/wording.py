@@ -56,9 +56,8 @@ def suggest_mappings(
     if use.doubt == "text":
         # Neither its name nor its values show whether a text was written before the responses, so none is named.
         hints.append(
-            "a column that was written about the responses, such as a reason, a critique or a solution, would give "
-            f"them away, but facts that came before them can join the prompt with "
-            f"{_format_mapping({**columns, 'context': 'COLUMN'})}"
+            f"to append facts to the prompt, set {_format_mapping({**columns, 'context': 'COLUMN'})}, but never for a "
+            "reason, a critique or a solution, which would give the answer away"
         )
     return "; ".join(hints)
 

@@ -349,10 +349,12 @@ def require_model_and_data(recipe: Recipe, given: PythonInputs) -> None:
             f"{' and '.join(examples)} {'are' if len(examples) > 1 else 'is'} required, but not given",
             hint="; ".join(f"set {key} to {example}" for key, example in examples.items()),
         )
+    if given.data is None and isinstance(recipe.data.path, str):
+        _require_prepared(recipe.data.path)
 
 
-def require_prepared(path: str) -> None:
-    """Raise DataError if a recipe's default folder `data/KIND` is missing, so that it is not taken for a Hub ID."""
+def _require_prepared(path: str) -> None:
+    """Raise DataError if the folder `data/KIND` of the recipes is missing, so that it is not taken for a Hub ID."""
     from fairlead.data.prepare import KINDS
 
     kinds = [kind for kind in KINDS if path in (f"data/{kind}", f"data/{kind.removesuffix('-rlhf')}")]
