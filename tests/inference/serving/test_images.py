@@ -4,6 +4,7 @@ import base64
 
 import pytest
 from openai import BadRequestError, OpenAI
+from PIL import Image
 from tests.images.encoding import encode
 from tests.images.tiny import draw, save_model
 from tests.inference.serving.servers import start_server
@@ -55,6 +56,10 @@ def test_a_trained_vision_model_answers_as_it_does_in_generate(family, tmp_path)
         ):
             with pytest.raises(BadRequestError, match=message):
                 complete(attach(location))
+        blanks = [base64.b64encode(encode(Image.new("1", (9000, 9000 + n)))).decode() for n in range(7)]
+        parts = [attach(f"data:image/png;base64,{blank}") for blank in blanks]
+        with pytest.raises(BadRequestError, match="567,189,000 pixels, and the limit is 500,000,000"):
+            client.chat.completions.create(model="sft", messages=[{"role": "user", "content": parts}])
         with pytest.raises(BadRequestError, match="marker of an image"):
             complete({"type": "text", "text": f"<|image_{'a' * 21}|>"})
     assert not list((tmp_path / "cache").rglob("images/*"))
