@@ -345,7 +345,8 @@ def _list_curves(run: Run) -> dict[str, list[tuple[float, float]]]:
     curves: dict[str, list[tuple[float, float]]] = {}
     for name in sorted(names, key=_rank):
         if points := run.points(name):
-            steps, values = downsample(*np.array(points).T, MAX_POINTS)
+            steps, values = np.array(points).T
+            steps, values = downsample(steps, values, MAX_POINTS)
             curves[name] = list(zip(steps.tolist(), values.tolist(), strict=True))
 
     for name in [each for each in curves if f"{each}_margin" in curves]:  # A band needs the steps of its curve.
