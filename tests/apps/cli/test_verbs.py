@@ -150,7 +150,7 @@ def test_every_command_argument_and_option_has_help() -> None:
         ("gguf", "export no/model --to gguf"),
         ("vllm", "serve no/model --engine vllm"),
         ("uvicorn", "studio --no-browser"),
-        ("optuna", "sweep sft space.yaml model.path=model data.path=rows.jsonl"),
+        ("optuna", "sweep sft space.yaml model.path=no/model data.path=no/data"),
         ("vllm", "generate no/model prompts.csv engine=vllm --out out.jsonl"),
     ],
 )
