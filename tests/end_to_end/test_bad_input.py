@@ -177,7 +177,7 @@ MISTAKES: dict[str, tuple[dict[str, bytes], str, list[str], int, list[str]]] = {
         2,
         ["data.max_length=65", "supports at most 64 tokens", "hint: set data.max_length=64"],
     ),
-    "no data": ({}, "sft", ["data.path=null"], 2, ["data.path is not given", "hint: for example data.path="]),
+    "no data": ({}, "sft", ["data.path=null"], 2, ["data.path is required", "hint: set data.path to"]),
     "no room for new tokens": (
         {},
         "ppo",
