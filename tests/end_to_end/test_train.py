@@ -143,7 +143,7 @@ def test_invalid_data_is_reported_before_a_model_is_built(tmp_path: Path) -> Non
     overrides = build_run_settings("sft", tmp_path, **{"model.scratch": SCRATCH})
     with pytest.raises(DataError, match=r"row 1: the row has .* read as text .*cannot be converted to demonstrations"):
         fairlead.train({"algorithm": "sft"}, overrides, data=[ROWS["sft"][0], {"text": "x"}])
-    with pytest.raises(ConfigError, match="no data"):
+    with pytest.raises(ConfigError, match=r"data\.path is required"):
         fairlead.train({"algorithm": "sft"}, {**overrides, "run.name": "b"})
     with pytest.raises(ConfigError, match="held-out prompts are also in the training data"):
         fairlead.train(
