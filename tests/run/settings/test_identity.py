@@ -16,7 +16,12 @@ from fairlead.apps.cli import app
 from fairlead.errors import FairleadError, RunError, Terminated
 from fairlead.run.settings.code_hashes import hash_code
 from fairlead.run.settings.identity import find_changes
-from fairlead.run.settings.input_hashes import identify_input, list_changed_inputs, list_edited_functions
+from fairlead.run.settings.input_hashes import (
+    identify_input,
+    identify_named_inputs,
+    list_changed_inputs,
+    list_edited_functions,
+)
 from fairlead.run.settings.resolve import resolve
 
 SHORT = QUICK | {"train.steps": 2, "train.check_prompts": 0}
@@ -170,3 +175,8 @@ def test_a_resumed_call_notices_other_objects():
         train(reward, other_tokenizer, count)
     run = train(reward, tokenizer, lambda outputs: [-len(text) for text in outputs])
     assert "the reward argument was edited during the run" in " ".join(run.summary["verdict"]["warnings"])
+
+
+def test_a_text_that_looks_like_a_path_is_not_an_input(tmp_path):
+    settings = {"grpo": {"stop": [str(tmp_path)]}, "data": {"system_prompt": str(tmp_path)}}
+    assert identify_named_inputs(settings) == {}

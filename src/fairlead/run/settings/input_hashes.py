@@ -37,6 +37,8 @@ INPUTS = (
 """Settings that name files, folders or functions. A name matches any part of a dotted key."""
 _OTHER_INPUTS = ("algorithm", "clean", "discard", "teacher", "tools", "environment_factory", "agent", "contamination")
 _NOT_INPUTS = ("run.", "data.cache", "data.image_folder", "train.metric")
+_TEXTS = frozenset({"stop", "system_prompt", "columns", "labels", "chat_template_kwargs"})
+"""Settings whose values are never paths, even if one such as the stop string "/" looks like it."""
 _FUNCTION = re.compile(r"(.+\.py|[\w.]+):([\w.]+)")
 
 BUILTIN_REWARD_HASHES = {
@@ -139,7 +141,10 @@ def find_module_file(module: str) -> Path | None:
 
 
 def may_name_input(key: str, value: str) -> bool:
-    return "/" in value or os.sep in value or not {*INPUTS, *_OTHER_INPUTS}.isdisjoint(key.split("."))
+    names = key.split(".")
+    if not _TEXTS.isdisjoint(names):
+        return False
+    return "/" in value or os.sep in value or not {*INPUTS, *_OTHER_INPUTS}.isdisjoint(names)
 
 
 def iter_texts(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
