@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch
 
-_BACKENDS: tuple[Any, ...] = (torch.backends.cuda.matmul, torch.backends.mkldnn.matmul)  # pyright: ignore[reportAttributeAccessIssue]
+_BACKENDS: tuple[Any, ...] = (torch.backends.cuda.matmul, cast(Any, torch.backends.mkldnn).matmul)
 
 
 def get_matmul_precision() -> str:
@@ -20,7 +20,7 @@ def get_matmul_precision() -> str:
 
 
 @contextmanager
-def keep_matmul_precision() -> Iterator[None]:
+def keep_matmul_precision() -> Generator[None]:
     """Restore the precision of each backend after the block."""
     precisions = [backend.fp32_precision for backend in _BACKENDS]
     try:
