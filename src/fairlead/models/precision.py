@@ -11,7 +11,7 @@ import torch
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
 from fairlead.ops import onednn_training
-from fairlead.ops.matmul_precision import keep_matmul_precision
+from fairlead.ops.matmul_precision import get_matmul_precision, keep_matmul_precision
 from fairlead.utils import devices
 from fairlead.utils.devices import has_fast_bf16
 
@@ -78,7 +78,9 @@ def choose_matmul_precision(section: ModelSection, width: int, device: torch.dev
 def use_matmul_precision(precision: str) -> Iterator[None]:
     """Set torch's float32 matmul precision temporarily."""
     with keep_matmul_precision():
-        torch.set_float32_matmul_precision(precision)
+        # torch's default has no name. Setting it by name would make every compiled function compile again.
+        if not precision == get_matmul_precision() == "highest":
+            torch.set_float32_matmul_precision(precision)
         yield
 
 
