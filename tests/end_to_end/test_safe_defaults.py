@@ -145,8 +145,8 @@ def test_a_reward_of_none_is_not_the_best_score_of_a_negative_reward(algorithm, 
     differences = []
     score = WeightedReward.__call__
 
-    def record(reward, rollouts):
-        scores = score(reward, rollouts)
+    def record(reward, *arguments):
+        scores = score(reward, *arguments)
         differences.extend(
             value - other for value, other in zip(scores.values, scores.parts["count_characters"], strict=True)
         )

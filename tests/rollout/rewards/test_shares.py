@@ -1,16 +1,22 @@
 """A reward function gets the same calls on any number of processes."""
 
+import datetime
 from datetime import date
+from decimal import Decimal
+from fractions import Fraction
 
+import numpy as np
 import pytest
 from tests.ranks import launch_ranks, run_on_ranks
 from tests.tiny import build_tiny_tokenizer
 
 import fairlead
 from fairlead.data.rendering.render import Renderer
+from fairlead.errors import TrainingError
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rewards.load import call_reward
-from fairlead.types import Prompt, Rollout
+from fairlead.rollout.rewards.shares import score_across_ranks
+from fairlead.types import Episode, Prompt, Ranks, Rollout, Scores
 
 TEXTS = ["aaa", "a", "aaaaa", "aa", "aaaa"]
 SCRATCH = {"architecture": "llama", "hidden_size": 16, "num_layers": 1, "num_heads": 2, "vocab_size": 300}
@@ -83,3 +89,27 @@ def test_training_and_evaluation_on_two_processes_score_whole_rounds(tmp_path, m
         return [metrics[name]["mean"] for name in ("objective/scores", "eval/score")]
 
     assert launch_ranks(2, tmp_path / "ranks", train)[0] == [8, 6]
+
+
+def send(columns):
+    """Return a rollout with these columns, and what the scoring process gets of it."""
+    prompt = Prompt(({"role": "user", "content": "Qu\u00e9?"},), columns)
+    rollout = Rollout(prompt, (1, 2), (3,), (), True, "A", episode=Episode((), "end_of_turn", {"calls": 0}))
+    received = []
+    score_across_ranks(lambda rollouts: received.extend(rollouts) or Scores((1.0,)), [rollout], Ranks(), None)
+    return rollout, received[0]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [(1, None, b"\xff"), {1: {2.5}}, datetime.datetime.now(datetime.UTC), Decimal("1.10"), np.int64(3), np.ones(1)],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_column_keeps_its_type_on_the_way(value):
+    sent, received = send({"column": value})
+    assert received == sent and type(received.prompt.columns["column"]) is type(value)
+
+
+def test_no_other_object_is_loaded():
+    with pytest.raises(TrainingError, match=r"they contain fractions\.Fraction"):
+        send({"column": Fraction(1, 2)})

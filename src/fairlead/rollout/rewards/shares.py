@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
-import pickle
+import datetime
+import io
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from decimal import Decimal
+from typing import Any
 
+import numpy as np
 import torch
 
 from fairlead.errors import TrainingError, describe_error
-from fairlead.types import Ranks, Rollout, Scores
+from fairlead.types import Episode, Prompt, Ranks, Rollout, Scores
+
+_NUMPY_TYPES: list[Any] = [
+    *(np.ndarray, np.dtype, *(getattr(np.dtypes, name) for name in np.dtypes.__all__)),
+    *(value.__reduce__()[0] for value in (np.zeros(1), np.float32(0))),
+]
+_TIME_TYPES = (datetime.date, datetime.time, datetime.datetime, datetime.timedelta, datetime.timezone)
+_ALLOWED_TYPES: list[Any] = [Rollout, Prompt, Episode, Decimal, *_TIME_TYPES, *_NUMPY_TYPES]
+"""What another rank may send besides plain values and tensors. None of these can run code when it is loaded."""
 
 
 def score_across_ranks(
@@ -43,16 +55,28 @@ def score_across_ranks(
 
 
 def _gather_rollouts(rollouts: Sequence[Rollout], ranks: Ranks) -> list[list[Rollout]]:
-    """The rollouts are pickled, because JSON would change the types of their columns."""
+    """JSON would change the types of their columns, so the rollouts go through torch's restricted loader."""
+    buffer = io.BytesIO()
     try:
-        content = pickle.dumps(list(map(_keep_texts, rollouts)))
-    except (pickle.PicklingError, TypeError, AttributeError) as error:
-        raise TrainingError(
-            f"the columns of the prompts cannot be sent to the process that scores them: {describe_error(error)}",
-            hint="keep only values that can be pickled in the data, or train on one process",
-        ) from error
-    shares = ranks.gather_tensors({"rollouts": torch.frombuffer(bytearray(content), dtype=torch.uint8)})
-    return [pickle.loads(share["rollouts"].numpy().tobytes()) for share in shares]
+        torch.save(list(map(_keep_texts, rollouts)), buffer)
+    except Exception as error:  # Each type of object fails in its own way.
+        raise _build_error(describe_error(error)) from error
+    shares = ranks.gather_tensors({"rollouts": torch.frombuffer(buffer.getbuffer(), dtype=torch.uint8)})
+    return [_load_rollouts(share["rollouts"].numpy().tobytes()) for share in shares]
+
+
+def _load_rollouts(content: bytes) -> list[Rollout]:
+    with torch.serialization.safe_globals(_ALLOWED_TYPES):
+        if others := torch.serialization.get_unsafe_globals_in_checkpoint(io.BytesIO(content)):
+            raise _build_error(f"they contain {', '.join(sorted(others))}")
+        return torch.load(io.BytesIO(content), weights_only=True)
+
+
+def _build_error(reason: str) -> TrainingError:
+    return TrainingError(
+        f"the columns of the prompts cannot be sent to the process that scores them: {reason}",
+        hint="keep only texts, numbers, dates, arrays, lists and dictionaries in the data, or train on one process",
+    )
 
 
 def _keep_texts(rollout: Rollout) -> Rollout:
