@@ -32,7 +32,7 @@ def _list_jobs(bench: Bench, file: str, rows: inputs.Rows) -> dict[tuple[str, st
     model = inputs.write_model(bench, "135M")
     paths = [f"model.path={model}", f"model.device={bench.device}"]
     commands = {("align", "fairlead"): [*FAIRLEAD, "align", *paths, f"data.path={rows.pairs}"]}
-    for algorithm in RANKS:
+    for algorithm in ("sft", "dpo"):
         data = rows.get_path(algorithm)
         commands[f"train {algorithm}", "fairlead"] = [*FAIRLEAD, "train", algorithm, *paths, f"data.path={data}"]
         for peer, python in bench.pythons.items():
