@@ -106,7 +106,7 @@ def test_a_specialist_is_kept_and_its_loss_is_reported(tmp_path):
     text = format_run_summary(result.path)
     assert result.summary["verdict"]["result"] == "specialised" and respond(result) == "positive"
     assert "100% of the greedy responses to everyday requests have only a few words" in text and "No damage" not in text
-    assert "the correct answer is in 100% of the greedy responses (0% before)" in text
+    assert "the expected answer is in 100% of the greedy responses (0% before)" in text
 
 
 def test_salvage_finds_the_weights_from_before_a_reward_collapsed(tmp_path):

@@ -115,6 +115,13 @@ def test_the_manifest_counts_read_kept_truncated_and_dropped_rows(tmp_path: Path
     }
 
 
+@pytest.mark.parametrize(("limit", "is_reached"), [(12, True), (1000, False)])
+def test_a_run_says_when_the_limit_ends_its_reading(limit, is_reached, tmp_path):
+    settings = {"model.scratch": SCRATCH, "data.limit": limit, "train.steps": 1}
+    result = fairlead.train({"algorithm": "reward"}, build_run_settings("reward", tmp_path, **settings), data=PAIRS)
+    assert (f"reading ends after {limit:,} usable records" in (result.path / "train.log").read_text()) == is_reached
+
+
 def test_lora_checkpoints_contain_only_the_policy_adapter(tmp_path: Path) -> None:
     from safetensors.torch import load_file
 

@@ -371,3 +371,20 @@ def test_dropping_every_record_raises_with_the_drop_reasons() -> None:
 
 def test_the_number_of_tokens_counts_a_shared_prompt_once() -> None:
     assert Tree((5, 6, 7), ((8,), (9, 10))).num_tokens == 6
+
+
+def test_a_long_conversation_is_rendered_a_fixed_number_of_times_to_be_answered(monkeypatch):
+    tokenizer = build_tokenizer(chat=CHAT)
+    renderer = Renderer(tokenizer, template="chat", max_length=100_000)
+    plain = tokenizer.apply_chat_template
+    calls = []
+    monkeypatch.setattr(tokenizer, "apply_chat_template", lambda *args, **kw: calls.append(0) or plain(*args, **kw))
+
+    def count_renderings(num_exchanges):
+        turns = [*TURNS[1:3] * num_exchanges, TURNS[3]]
+        calls.clear()
+        (ids,) = renderer.prompt_ids([turns])
+        assert list(ids) == plain(turns, add_generation_prompt=True, return_dict=False)
+        return len(calls)
+
+    assert 0 < count_renderings(100) == count_renderings(1000)

@@ -17,6 +17,10 @@ from fairlead.data.rendering.templates import Segment, is_prefilled
 from fairlead.errors import DataError
 from fairlead.types import Message, Tools
 
+MAX_LOCATED_TURNS = 32
+"""Locating a turn renders all turns before it, which takes minutes for a thousand. A prompt that is only answered needs
+no loss mask, so its later turns are tokenised as one text, as transformers does.
+"""
 _CURSOR = "\ue000"
 """Marks the end of a prefilled turn while it is rendered."""
 _EXCHANGE = (Message(role="user", content="a"), Message(role="assistant", content=_CURSOR))
@@ -49,18 +53,18 @@ class Chat:
     def as_jinja(self, *, has_bos: bool) -> str:
         return self._jinja.as_jinja(has_bos=has_bos)
 
-    def prompt(self, turns: Sequence[Message], tools: Tools) -> list[Segment]:
+    def prompt(self, turns: Sequence[Message], tools: Tools, *, is_trained: bool = True) -> list[Segment]:
         if is_prefilled(turns):
             *history, last = turns
             before = self._jinja.render(history, tools, opens=True)
             prefill = self.response(before, history, {**last, "content": last["content"] + _CURSOR}, tools)
-            return [*self.prompt(history, tools), Segment(prefill.rpartition(_CURSOR)[0])]
+            return [*self.prompt(history, tools, is_trained=is_trained), Segment(prefill.rpartition(_CURSOR)[0])]
         text = self._jinja.render(turns, tools, opens=True)
         if tools and text == self._jinja.render(turns, (), opens=True):
             raise _make_omission_error("the tools")
         if turns and turns[0]["role"] == "system" and turns[0]["content"].strip() not in text:
             raise DataError("the chat template leaves out the system message", hint=NO_SYSTEM_HINT)
-        spans = self._locate_turns(turns, tools, text)
+        spans = self._locate_turns(turns, tools, text, None if is_trained else MAX_LOCATED_TURNS)
         segments = list[Segment]()
         position = 0
         for index, turn in enumerate(turns):
@@ -69,7 +73,7 @@ class Chat:
                 body = Segment(text[span.start : span.stop], is_learned, not is_learned, span.ends, index)
                 segments += [Segment(text[position : span.start]), body]
                 position = span.stop + (len(self.end) if span.ends else 0)
-            elif self._loss_on == "all" and not is_learned:
+            elif is_trained and self._loss_on == "all" and not is_learned:
                 raise DataError(
                     "data.loss_on=all, but the chat template rewrites earlier turns and has no generation markers, so "
                     "the tokens of a turn with weight 0 cannot be identified",
@@ -179,11 +183,11 @@ class Chat:
 
     # --- Locating earlier turns ---
 
-    def _locate_turns(self, turns: Sequence[Message], tools: Tools, text: str) -> dict[int, _Span]:
+    def _locate_turns(self, turns: Sequence[Message], tools: Tools, text: str, limit: int | None) -> dict[int, _Span]:
         """Return the spans of the assistant turns that the template did not rewrite in ``text``, by turn index."""
         indices = [index for index, turn in enumerate(turns) if turn["role"] == "assistant"]
         spans: dict[int, _Span] = {}
-        for index in filter(None, indices):
+        for index in filter(None, indices[:limit]):
             with suppress(DataError):  # A template may accept a conversation but reject a prefix of it.
                 before = self._jinja.render(turns[:index], tools, opens=True)
                 if text.startswith(before):

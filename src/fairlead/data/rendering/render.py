@@ -160,7 +160,7 @@ class Renderer:
     def prompt_text(self, prompt: Conversation | Prompt, *, with_end_tokens: bool = False) -> str:
         """``with_end_tokens`` also shows the EOS token after earlier responses, if the template has no end token."""
         end = self._find_end_token() if with_end_tokens else self._template.end
-        return join_segments(self._template.prompt(*self._get_turns_and_tools(prompt)), end)
+        return join_segments(self._render_prompt(prompt), end)
 
     def response_text(self, prompt: Conversation | Prompt, response: str | Message) -> str:
         """Return the response as the template renders it, without the end token."""
@@ -172,6 +172,9 @@ class Renderer:
             if not isinstance(response, str) or self._template.reasoning.split(response) is None:
                 raise
             return response  # A model may reason even if thinking is disabled, and its response must still be scored.
+
+    def _render_prompt(self, prompt: Conversation | Prompt) -> list[Segment]:
+        return self._template.prompt(*self._get_turns_and_tools(prompt), is_trained=False)
 
     def _get_turns_and_tools(self, prompt: Conversation | Prompt) -> tuple[Sequence[Message], Tools]:
         conversation, tools = (prompt.prompt, prompt.tools) if isinstance(prompt, Prompt) else (prompt, ())
@@ -219,7 +222,7 @@ class Renderer:
 
     def prompt_ids(self, prompts: Sequence[Conversation | Prompt]) -> list[tuple[int, ...]]:
         """Render and tokenise prompts. The ids are the same as in `trees`."""
-        drafts = [Draft(self._template.prompt(*self._get_turns_and_tools(prompt)), []) for prompt in prompts]
+        drafts = [Draft(self._render_prompt(prompt), []) for prompt in prompts]
         pieces = self._tokenize_drafts(drafts)
         encoded = [self._encode_prompt(draft.prompt, pieces)[0] for draft in drafts]
         return [keep_last(ids, self.max_prompt_length) for ids in encoded] if self.truncates_prompts else encoded

@@ -61,8 +61,8 @@ class Template(Protocol):
     @property
     def reasoning(self) -> ReasoningFormat: ...
 
-    def prompt(self, turns: Sequence[Message], tools: Tools) -> list[Segment]:
-        """Render the turns, followed by the generation prompt."""
+    def prompt(self, turns: Sequence[Message], tools: Tools, *, is_trained: bool = True) -> list[Segment]:
+        """Render the turns and the generation prompt. Without ``is_trained``, a segment may have several turns."""
         ...
 
     def response(self, before: str, turns: Sequence[Message], response: Message, tools: Tools) -> str:
@@ -93,7 +93,7 @@ class NamedTemplate:
     other_ends: tuple[str, ...] = ()
     reasoning: ReasoningFormat = field(default_factory=ReasoningFormat)
 
-    def prompt(self, turns: Sequence[Message], tools: Tools) -> list[Segment]:
+    def prompt(self, turns: Sequence[Message], tools: Tools, *, is_trained: bool = True) -> list[Segment]:
         if is_prefilled(turns):
             return [*self.prompt(turns[:-1], tools), Segment(self.lead + render_turn(turns[-1]))]
         segments: list[Segment] = []
@@ -103,8 +103,8 @@ class NamedTemplate:
             content = self._render_content(turn)
             if turn["role"] == "assistant":
                 segments.append(Segment(text + head))
-                is_trained = turn.get("counts", True)
-                segments.append(Segment(self.lead + content, is_trained, not is_trained, ends=True))
+                counts = turn.get("counts", True)
+                segments.append(Segment(self.lead + content, counts, not counts, ends=True))
                 text = self.close
             else:
                 text += head + content + self.end + self.close

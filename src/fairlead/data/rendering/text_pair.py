@@ -22,7 +22,7 @@ def create_renderer(tokenizer: Any, *, template: str = "auto", **options: Any) -
 
 
 class _JoinedTurns(NamedTemplate):
-    def prompt(self, turns: Sequence[Message], tools: Tools) -> list[Segment]:
+    def prompt(self, turns: Sequence[Message], tools: Tools, *, is_trained: bool = True) -> list[Segment]:
         return [Segment(render_turns(tuple(turns)))]
 
 

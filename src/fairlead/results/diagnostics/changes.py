@@ -69,7 +69,7 @@ def find_changes(record: CheckRecord) -> list[Change]:
 
 
 def _list_features(start: Sequence[Measurement], model: Sequence[Measurement]) -> Iterator[_Feature]:
-    yield _Feature("accuracy", "the correct answer is in", grade_answers)
+    yield _Feature("accuracy", "the expected answer is in", grade_answers)
     yield _Feature("reasoning", "the model reasons in", _for_each(lambda each: each["reasoning_length"] > 0))
     yield _Feature("tools", "the model calls a tool in", _for_each(lambda each: each["num_calls"] > 0))
 

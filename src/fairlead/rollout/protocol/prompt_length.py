@@ -35,7 +35,7 @@ def refuse_huge_prompt(request: ChatRequest, renderer: Renderer, limit: int, lim
     if isinstance(request.raw_prompt, str) and len(request.raw_prompt) > PIECE_LENGTH:
         check(request.raw_prompt)
 
-    # Rendering many turns is slow, so their texts are checked first. A template may leave out earlier reasoning.
+    # The texts of the turns are checked first, which needs no rendering. A template may leave out earlier reasoning.
     length = len(json.dumps([request.messages, request.tools], ensure_ascii=False))
     if length > PIECE_LENGTH:
         closing = renderer.reasoning_format.tags[1]

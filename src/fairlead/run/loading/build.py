@@ -273,6 +273,8 @@ def _describe_data(data: _Data, recipe: Recipe, setup: RunSetup) -> list[str]:
     if columns := data.counts["train"].columns:
         lines.append(describe_columns(columns))
     notes: list[str] = list(map(messages.RoutineText, lines))
+    if (limit := recipe.data.limit) is not None and data.counts["train"].read >= limit:  # A recipe may have set it.
+        notes.append(f"reading ends after {limit:,} usable records; to read all of the data, set data.limit=null")
     if (disputed := data.counts["train"].disputed) and (num_disputed := len(disputed.training)):
         file = setup.folder / DISPUTED_FILE
         notes.append(f"SFT leaves out {num_disputed:,} of the good responses, which look like bad ones: {file}")
