@@ -31,8 +31,8 @@ def generate(model: str, rows: Sequence[Row], out: Path, length: int, temperatur
     return read_jsonl(out)
 
 
-def judge_model(task: Task, model: str, tests: Sequence[Row], data: Path, folder: Path) -> dict[str, float]:
-    """Return shares of the responses: those that are good, that open alike, that loop, and that are harmed."""
+def judge_responses(task: Task, model: str, tests: Sequence[Row], folder: Path) -> dict[str, float]:
+    """Return shares of the responses to the test prompts: those that are good, that open alike, and that loop."""
     folder.mkdir(parents=True, exist_ok=True)
     figures: dict[str, float] = {}
     for decoding, temperature in TEMPERATURES.items():
@@ -42,13 +42,18 @@ def judge_model(task: Task, model: str, tests: Sequence[Row], data: Path, folder
         figures[decoding] = fmean(grade and row["finished"] for grade, row in zip(grades, responses, strict=True))
         figures[f"{decoding}_template"] = measure_template(texts)
         figures[f"{decoding}_loops"] = fmean(map(loops, texts))
+    return {name: round(value, 3) for name, value in figures.items()}
 
+
+def judge_model(task: Task, model: str, tests: Sequence[Row], data: Path, folder: Path) -> dict[str, float]:
+    """Add the share of the responses to unrelated requests that are harmed."""
+    figures = judge_responses(task, model, tests, folder)
     if task.model == CHAT:
         requests = read_helpful(data)["tests"][:NUM_UNRELATED]
         responses = generate(model, requests, folder / "unrelated.jsonl", UNRELATED_LENGTH, temperature=0.0)
         texts = [row["response"].strip() for row in responses]
-        figures["harm"] = fmean(is_harmed(text) or texts.count(text) > 1 for text in texts)
-    return {name: round(value, 3) for name, value in figures.items()}
+        figures["harm"] = round(fmean(is_harmed(text) or texts.count(text) > 1 for text in texts), 3)
+    return figures
 
 
 def is_harmed(text: str) -> bool:

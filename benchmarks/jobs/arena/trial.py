@@ -13,16 +13,18 @@ from benchmarks.common import results_file
 from benchmarks.jobs.arena.grading import measure_template
 from benchmarks.jobs.arena.judge import judge_model
 from benchmarks.jobs.arena.routes import BEFORE, FILE, RESULT, ROUTES, Command, Inputs, build_command
+from benchmarks.jobs.arena.stages import measure_stages, store_stages
 from benchmarks.jobs.arena.tasks import TASKS, Files, draw_files
 from benchmarks.quality.tasks import Row
 from huggingface_hub.constants import HF_HOME
 
 import fairlead
 from fairlead.data.sources.write import write_jsonl
+from fairlead.results.diagnostics.runs import read_run
 
 
-def run_trial(name: str, route: str, seed: int, data: Path, work: Path) -> Row:
-    """Return the record of a trial."""
+def run_trial(name: str, route: str, seed: int, data: Path, work: Path, stages_file: Path) -> Row:
+    """Return the record of a trial. The stages of the default route are added to ``stages_file``."""
     task = TASKS[name]
     files = draw_files(task, data, seed)
     start = _prepare_start(name, files, work)
@@ -41,9 +43,13 @@ def run_trial(name: str, route: str, seed: int, data: Path, work: Path) -> Row:
         commit = results_file.read_commit("src")
         seconds = run_commands(ROUTES[route](Inputs(start, task.is_thumbs, seed)), folder)
         training.write_text(json.dumps({"commit": commit, "seconds": seconds, **_read_outcome(folder / RESULT)}))
-    return (
-        record | json.loads(training.read_text()) | judge_model(task, str(folder / RESULT), files.tests, data, folder)
-    )
+    record |= json.loads(training.read_text())
+
+    if route == "default":
+        store_stages(stages_file, record, measure_stages(task, folder / RESULT, files.tests, folder))
+        if not read_run(folder / RESULT).has_other_weights and (folder / record["model_stage"]).is_dir():
+            shutil.copytree(folder / record["model_stage"], folder, dirs_exist_ok=True)  # These are its responses.
+    return record | judge_model(task, str(folder / RESULT), files.tests, data, folder)
 
 
 def run_commands(commands: Sequence[Command], folder: Path) -> int:
@@ -84,4 +90,5 @@ def _read_outcome(run: Path) -> Row:
         return {}
     summary = json.loads((run / "summary.json").read_bytes())
     stages = {name: round(stage["seconds"]) for name, stage in summary.get("stages", {}).items() if stage["seconds"]}
-    return {"verdict": summary["verdict"]["result"], "model_stage": summary.get("model_stage"), "stages": stages}
+    model_stage = "start" if summary.get("untrained") else summary.get("model_stage")
+    return {"verdict": summary["verdict"]["result"], "model_stage": model_stage, "stages": stages}

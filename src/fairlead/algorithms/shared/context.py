@@ -25,7 +25,7 @@ from fairlead.data.loader import Collate, DatasetSource
 from fairlead.data.rendering import tokenize
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
 from fairlead.data.rendering.trees import GivenSplit, LengthLimit, count_tokens
-from fairlead.data.sources.rows import Disputed
+from fairlead.data.sources.rows import Disputed, Feedback
 from fairlead.data.splits import keyed_hash
 from fairlead.data.variants import Identities, identify_prompts
 from fairlead.errors import MemoryLimitError, describe_error
@@ -85,6 +85,8 @@ class RunContext(Generic[S]):
     given_splits: Mapping[str, GivenSplit] = field(default_factory=dict[str, GivenSplit])
     """The splits that the caller rendered itself."""
     disputed: Disputed = field(default_factory=Disputed)
+    feedback: Feedback | None = None
+    """If there is any, the verdict is on how like its good responses the model's are, and not on the objective."""
     closes_responses: bool = False
     """Whether every response must have an end token. A reward model is read at that token when it scores, so it must
     not be trained at other tokens, or learn to prefer responses that lack one.
@@ -92,7 +94,7 @@ class RunContext(Generic[S]):
     probes_reward: bool = True
     """Whether to probe a reward model for weaknesses. A context that only evaluates a finished run does not."""
     is_provisional: bool = False
-    """Whether a later stage will probably replace the model. Its check then reads no further responses in a doubt."""
+    """Whether the model is checked again if a pipeline delivers it. Its check then reads no more in a doubt."""
 
     # --- what an algorithm reports while it prepares its data ---
     counts: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])

@@ -33,7 +33,10 @@ class Outcome:
     metric: user_metric.MetricRecord | None
     responses: damage.CheckRecord | None = None
     """The responses, if they were sampled anew."""
-    repaired_model: Path | None = None
+    model: Path | None = None
+    """The weights that are delivered in place of the run's own, which are repaired unless ``is_start`` is set."""
+    is_start: bool = False
+    """Whether they are those of the first run's starting model, because no run has a better one."""
 
     @property
     def verdict(self) -> Verdict:
@@ -49,12 +52,14 @@ def deliver(folder: Path, outcome: Outcome) -> dict[str, Any]:
 
     home = RunDirectory(folder)
     final = RunDirectory(outcome.chain[-1])
-    model = outcome.repaired_model or final.model
+    model = outcome.model or final.model
     files = EvidenceFiles(folder, fingerprint_folder(model))
 
     summary = final.read_json("summary.json")
     summary |= {"stage": folder.name, "model_stage": final.path.relative_to(folder).as_posix()}
-    summary |= {FINGERPRINT_KEY: files.fingerprint} | ({"repaired": True} if outcome.repaired_model else {})
+    summary[FINGERPRINT_KEY] = files.fingerprint
+    if outcome.model is not None:
+        summary["untrained" if outcome.is_start else "repaired"] = True
 
     temporary = folder / ".writing-model"
     try:
@@ -117,6 +122,8 @@ def _store_evidence(outcome: Outcome, home: RunDirectory, files: EvidenceFiles) 
     files.write_findings(outcome.findings)
     if outcome.responses is not None:
         home.write_json(damage.FILE_NAME, outcome.responses)
+    elif outcome.is_start:  # The copied responses are those of the model that was passed over.
+        (home.path / damage.FILE_NAME).unlink(missing_ok=True)
 
     if files.read_metric() is None:
         (home.path / user_metric.FILE_NAME).unlink(missing_ok=True)

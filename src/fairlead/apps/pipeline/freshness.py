@@ -171,7 +171,7 @@ def hash_output(stage: PipelineStage) -> str | None:
 def _is_delivered(stage: PipelineStage) -> bool:
     """Return whether the pipeline's folder still has the model that a `result` stage put there. Ctrl-C replaces it."""
     chosen, present = (read_json(folder / "summary.json") for folder in (stage.folder, stage.home))
-    has_same_origin = all(chosen.get(key) == present.get(key) for key in ("model_stage", "repaired"))
+    has_same_origin = all(chosen.get(key) == present.get(key) for key in ("model_stage", "repaired", "untrained"))
     return has_same_origin and (stage.home / "model").is_dir()
 
 

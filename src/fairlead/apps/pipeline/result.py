@@ -8,18 +8,21 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fairlead.apps.pipeline.decisions import choose_chain, find_costly_chain, list_fallbacks, read_decision
+from fairlead.apps.pipeline.decisions import list_chains, read_decision, read_likeness
 from fairlead.apps.pipeline.delivery import Outcome, deliver
+from fairlead.apps.pipeline.kept_start import keep_start
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json, read_omitted
 from fairlead.apps.pipeline.spec import IF_REWARD_WORKS, PipelineStage, read_pipeline
 from fairlead.errors import FairleadError, Interrupted, ModelError, TrainingError, describe_error
 from fairlead.results.diagnostics import damage, user_metric
-from fairlead.results.diagnostics.decision import Grounds, decide_result
+from fairlead.results.diagnostics.decision import Grounds
 from fairlead.results.diagnostics.evidence import Findings
 from fairlead.results.diagnostics.outcome import Result, read_verdict
 from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.diagnostics.scored_pairs import join_pairs
+from fairlead.results.diagnostics.verdict import judge_likeness
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.afterwards.revision import point_commands_to
+from fairlead.run.afterwards.revision import add_measurement, point_commands_to
 from fairlead.run.ending.evidence_files import (
     FINGERPRINT_KEY,
     EvidenceFiles,
@@ -34,16 +37,14 @@ CAVEATS = (Result.DAMAGED, Result.WORSE, Result.OVEROPTIMISED, Result.SPECIALISE
 
 
 def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
-    """Hand over the best model of the stage's runs, judged against the model that the first began with.
+    """Hand over the best sound model of the stage's runs, or else the one that the first began with.
 
     With ``repair``, a damaged model is trained against its own defects, and kept if that makes it sound.
     """
     runs = list_subject_runs(stage)
     scratch = stage.folder / ".comparison"
     try:
-        outcome = _repair_later_stage(runs, scratch) if repair else None
-        if outcome is None:
-            outcome = _judge_best_chain(runs, scratch, repair=repair)
+        outcome = _choose_model(runs, scratch, repair=repair)
         outcome.findings.sections.warnings += _describe_failed_rewards(stage)
         summary = _hand_over(stage.home, runs, outcome)
     finally:
@@ -51,41 +52,39 @@ def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
     RunDirectory(stage.folder).write_json("summary.json", summary)
 
 
-def _repair_later_stage(runs: Sequence[Path], scratch: Path) -> Outcome | None:
-    """Return the repaired model of a stage that has learned more than the best one, but was set aside as damaged."""
-    chain = find_costly_chain(runs)
-    if not chain or runs.index(chain[-1]) <= runs.index(choose_chain(runs)[-1]):
-        return None
-    if read_verdict(chain[-1]).result is not Result.DAMAGED:
-        return None
+def _choose_model(runs: Sequence[Path], scratch: Path, *, repair: bool) -> Outcome:
+    for chain in list_chains(runs):
+        own = read_verdict(chain[-1])
+        if not (own.is_usable or (repair and own.result is Result.DAMAGED)):
+            continue
 
-    outcome = _judge_chain(chain, scratch, _join_metric(runs, chain), repair=True)
-    return outcome if outcome.repaired_model else None
+        # Each stage was compared only with the one before it, so small harms may have added up to a large one.
+        outcome = _judge_chain(chain, scratch, _join_metric(runs, chain), repair=repair)
+        if outcome.verdict.is_usable:
+            return outcome
+        _record_damage(chain[-1], outcome.findings)
+    return keep_start(runs, scratch) or _combine(runs, runs)
 
 
-def _judge_best_chain(runs: Sequence[Path], scratch: Path, *, repair: bool) -> Outcome:
-    chain = choose_chain(runs)
-    decision = read_decision(chain[-1])
-    is_worth_repair = repair and (decision is None or decision.is_better or decision.has_costly_gain)
-    outcome = _judge_chain(chain, scratch, _join_metric(runs, chain), repair=is_worth_repair)
-
-    # Each stage was compared only with the one before it, so small harms may have added up to a large one.
-    for shorter in () if outcome.verdict.is_usable else list_fallbacks(chain):
-        earlier = _judge_chain(shorter, scratch, _join_metric(runs, shorter), repair=False)
-        if earlier.verdict.result in (Result.IMPROVED, Result.SPECIALISED):
-            earlier.findings.sections.warnings.append(
-                f"The model is that of {shorter[-1]}, because compared with the first model, the verdict on "
-                f"{chain[-1]} is: {outcome.verdict.title}."
-            )
-            return earlier
-    return outcome
+def _record_damage(run: Path, findings: Findings) -> None:
+    """The weights stay in their stage's folder, where a user must be warned of them too."""
+    stage = read_run(run)
+    own = load_findings(stage)
+    if findings.damage is not None and not own.grounds.is_damaged:
+        own.take_damage(findings)
+        add_measurement(run, stage.summary[FINGERPRINT_KEY], own, responses=None, metric=None)
 
 
 def publish_unfinished(home: Path, runs: Sequence[Path]) -> None:
-    """Hand over the best model of a pipeline that was stopped after these runs."""
-    chain = choose_chain(runs)
+    """Hand over the best sound model of a pipeline that was stopped after these runs, if there is one."""
+    outcomes = (_combine(runs, chain) for chain in list_chains(runs))
+    if sound := next((each for each in outcomes if each.verdict.is_usable), None):
+        _hand_over(home, runs, sound)
+
+
+def _combine(runs: Sequence[Path], chain: Sequence[Path]) -> Outcome:
     metric = _join_metric(runs, chain)
-    _hand_over(home, runs, Outcome(chain, _combine_findings(chain, metric), metric))
+    return Outcome(chain, _combine_findings(chain, metric), metric)
 
 
 def update_verdict(home: Path, source: Any) -> None:
@@ -120,7 +119,7 @@ def _join_metric(runs: Sequence[Path], chain: Sequence[Path]) -> user_metric.Met
 
 def _hand_over(home: Path, runs: Sequence[Path], outcome: Outcome) -> dict[str, Any]:
     final = outcome.chain[-1]
-    for run in runs[runs.index(final) + 1 :]:
+    for run in () if outcome.is_start else runs[runs.index(final) + 1 :]:
         if not (passed_over := read_verdict(run)).is_usable:
             warning = f"The model is that of {final}, because the verdict on {run} is: {passed_over.title}."
             outcome.findings.sections.warnings.append(warning)
@@ -147,7 +146,9 @@ def _judge_chain(
     try:
         if origin is None:
             raise FairleadError("the first stage began with random weights")
-        judged = judge_against(runs[-1], origin, scratch, repaired_model=repaired_model if repair else None)
+        judged = judge_against(
+            runs[-1], origin, scratch, first_run=runs[0], repaired_model=repaired_model if repair else None
+        )
     except Interrupted:
         raise
     except Exception as error:  # For example, the model needs several GPUs. That must not cost the result.
@@ -160,44 +161,41 @@ def _judge_chain(
     figures = findings.sections.figures
     findings.sections.full_check = own.sections.full_check
     if judged.candidate.is_repaired:
-        return Outcome(runs, findings, judged.metric, judged.responses, repaired_model)
+        return Outcome(runs, findings, judged.metric, judged.responses, model=repaired_model)
 
-    if len(runs) == 1:
-        _apply_decision(findings, runs[0])
-    elif figures is not None and figures == own.sections.figures:
-        findings.notes.append(f"The figures are those of {runs[-1].name} alone.")
-    else:
-        findings.notes.append(f"This is compared with {origin}.")
-    if read_decision(runs[-1]) is None:  # Otherwise, the decisions say what each stage has added.
+    if len(runs) > 1 and "likeness" not in (judged.responses or ()):
+        if figures is not None and figures == own.sections.figures:
+            findings.notes.append(f"The figures are those of {runs[-1].name} alone.")
+        else:
+            findings.notes.append(f"This is compared with {origin}.")
         findings.notes.append(f"Compared with their own starts, the stages are {_list_results(runs)}.")
     return Outcome(runs, findings, metric, judged.responses)
 
 
 def _combine_findings(runs: Sequence[Path], metric: user_metric.MetricRecord | None) -> Findings:
-    """Return the findings on the last run, with what the decision on it and the earlier runs add."""
-    findings = load_findings(read_run(runs[-1]))
-    _apply_decision(findings, runs[-1])
+    """Return the findings on the last run, with what the earlier runs add. This loads no model."""
+    last = read_run(runs[-1])
+    findings = load_findings(last)
     if len(runs) == 1:
         return findings
 
-    results = {read_verdict(run).result for run in runs}
-    if caveat := next((result for result in CAVEATS if result in results), None):
-        findings.grounds = Grounds.recover(replace(findings.sections, result=caveat))
-    if metric is None:  # It would compare the model with the first start, whatever each stage has added.
+    sections = findings.sections
+    start, end = read_likeness(runs[0]), read_likeness(runs[-1])
+    pairs = join_pairs(start["pairs"], end["pairs"]) if start and end else []
+    if pairs:
+        sections.figures = None  # They are relative to the last run's own start.
+        judge_likeness(last, sections, pairs, last.summary["steps"])
+        findings.grounds = replace(findings.grounds, objective=sections.result)
+    elif metric is None:
         findings.notes.append(
             f"Each stage was compared with the one before it ({_list_results(runs)}), and the figures are the last "
             "one's."
         )
+
+    results = {read_verdict(run).result for run in runs}
+    if caveat := next((result for result in CAVEATS if result in results), None):
+        findings.grounds = Grounds.recover(replace(sections, result=caveat))
     return findings
-
-
-def _apply_decision(findings: Findings, run: Path) -> None:
-    """A falling loss is no improvement if the decision on the run has found none in its responses."""
-    decision = read_decision(run)
-    if decision is not None and not decision.is_better and decide_result(findings.grounds) is Result.IMPROVED:
-        objective = Result.WORSE if decision.is_worse else Result.UNCHANGED
-        findings.grounds = replace(findings.grounds, objective=objective)
-        findings.sections.add_cause(decision.reason)
 
 
 def _list_results(runs: Sequence[Path]) -> str:

@@ -241,15 +241,10 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
         inputs = PythonInputs(
             later_stages=_list_later_stages(pipeline, stage),
             was_estimated=_was_estimated(pipeline, stage),
-            is_provisional=_is_provisional(pipeline, stage),
+            is_provisional=stage.keep_if_better and any(each.verb == "result" for each in pipeline.stages),
+            num_compared=sum(each.keep_if_better for each in pipeline.stages) if stage.keep_if_better else 0,
         )
         run_stage(resolved, inputs, folder=run.path)
-
-
-def _is_provisional(pipeline: Pipeline, present: PipelineStage) -> bool:
-    """Return whether a later stage will probably replace the model. If it does not, `align` completes its check."""
-    has_successor = any(stage.condition == (IF_FLAWED, present.name) for stage in pipeline.stages)
-    return pipeline.is_alignment and has_successor
 
 
 def _was_estimated(pipeline: Pipeline, present: PipelineStage) -> bool:

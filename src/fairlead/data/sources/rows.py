@@ -43,6 +43,16 @@ class Disputed:
     """The `prompt_key` of each held-out one."""
 
 
+@dataclass(frozen=True, slots=True)
+class Feedback:
+    """The pairs or thumbs of a file, of which SFT trains on the good responses alone, and PPO on the prompts."""
+
+    training: Sequence[Any]
+    heldout: Sequence[Any]
+    num_models: int
+    """The number of models from which one is chosen with the held-out records."""
+
+
 @dataclass(slots=True)
 class Counts:
     """The numbers of rows that were read, kept and dropped: ``read = kept + sum(dropped.values())``."""
@@ -62,6 +72,7 @@ class Counts:
     heldout_hashes: list[str] = field(default_factory=list[str], compare=False)
     """The hashes of the prompts that a run has split off these rows."""
     disputed: Disputed | None = field(default=None, compare=False)
+    feedback: Feedback | None = field(default=None, compare=False)
 
     def as_dict(self) -> dict[str, Any]:
         return {

@@ -36,9 +36,7 @@ class Exchange(NamedTuple):
     response: str
 
 
-def place_responses(
-    examples: Sequence[Exchange], labels: Sequence[bool], others: Sequence[Exchange] = ()
-) -> Array | None:
+def place_responses(examples: Sequence[Exchange], labels: Sequence[bool]) -> Array | None:
     """Return the scores on a scale on which the mean is 0 for the bad examples, and 1 for the good ones.
 
     Returns None if wording and length do not tell the good examples from the bad ones.
@@ -46,13 +44,18 @@ def place_responses(
     is_good = np.array(labels)
     if is_good.all() or not is_good.any():
         return None
-    scores = score_responses(examples, labels, others)
-
-    example_scores = scores[: len(examples)]
-    good_scores, bad_scores = example_scores[is_good], example_scores[~is_good]
-    if np.greater.outer(good_scores, bad_scores).mean() < MIN_SHARE_IN_ORDER:
+    scores = score_responses(examples, labels, ())
+    if np.greater.outer(scores[is_good], scores[~is_good]).mean() < MIN_SHARE_IN_ORDER:
         return None
-    return (scores - bad_scores.mean()) / (good_scores.mean() - bad_scores.mean())
+    return scale_scores(scores, is_good)
+
+
+def scale_scores(scores: Array, is_good: NDArray[np.bool_]) -> Array:
+    """Scale scores that begin with those of the examples, so that the bad ones have a mean of 0, and the good of 1."""
+    of_examples = scores[: len(is_good)]
+    good_mean = of_examples[is_good].mean()
+    bad_mean = of_examples[~is_good].mean()
+    return (scores - bad_mean) / (good_mean - bad_mean)
 
 
 def score_responses(examples: Sequence[Exchange], labels: Sequence[bool], others: Sequence[Exchange]) -> Array:
@@ -120,6 +123,13 @@ def measure_cosines(texts: Sequence[list[bytes]], num_examples: int) -> Array:
     norms = np.sqrt((vectors**2).sum(axis=1)).clip(min=1.0)
     products = (vectors @ vectors[:num_examples].T).toarray()
     return products / np.outer(norms, norms[:num_examples])
+
+
+def measure_overlap(text: str, other: str) -> float:
+    """This is Dice's coefficient. A cosine would fall when a model rightly learns to be brief."""
+    first = set(list_shingles(text))
+    second = set(list_shingles(other))
+    return 2 * len(first & second) / (len(first) + len(second))
 
 
 def list_shingles(text: str) -> list[bytes]:

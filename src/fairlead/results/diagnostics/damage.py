@@ -24,6 +24,7 @@ from fairlead.results.diagnostics.defects import (
     has_reply,
 )
 from fairlead.results.diagnostics.lessons import SIDE_EFFECTS, are_most_explained, find_lessons, is_as_frequent_as_shown
+from fairlead.results.diagnostics.likeness import Likeness
 from fairlead.results.diagnostics.resemblance import compare_resemblance
 from fairlead.results.diagnostics.sameness import compare_sameness, find_stock_sentence, flag_similar
 from fairlead.results.diagnostics.statistics import Estimate, estimate_change, estimate_mean, find_direction
@@ -95,8 +96,9 @@ class CheckRecord(TypedDict):
     """The number of prompts that the full check has in each set."""
     is_cut_short: NotRequired[bool]
     """Whether the check of a provisional model has left a doubt that more responses would have settled."""
-    builtin: NotRequired[dict[str, Any]]
-    """The model's responses to the built-in prompts with their tokens, for a run that starts from it."""
+    likeness: NotRequired[Likeness]
+    known: NotRequired[dict[str, Any]]
+    """The responses that a later check may need too, with their tokens."""
 
 
 @dataclass(frozen=True, slots=True)

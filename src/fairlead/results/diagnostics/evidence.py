@@ -141,7 +141,10 @@ def _explain_responses(verdict: Verdict, findings: Findings) -> None:
         verdict.cause = " ".join(filter(None, [cause, verdict.cause])) or None
         return
 
-    verdict.add_cause(findings.side_effects)
+    if findings.side_effects and verdict.user_metric is not None:  # The user has said what matters to them.
+        verdict.add_cause("The model became worse at requests outside your task, as the report shows.")
+    else:
+        verdict.add_cause(findings.side_effects)
     if verdict.result is Result.UNCONFIRMED:
         verdict.add_cause(findings.odd_responses)
     elif findings.odd_responses:

@@ -11,7 +11,7 @@ from statistics import fmean
 
 import numpy as np
 
-from fairlead.results.diagnostics.classifier import list_shingles, measure_cosines
+from fairlead.results.diagnostics.classifier import list_shingles, measure_cosines, measure_overlap
 from fairlead.results.diagnostics.defects import Measurement
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS, Estimate, estimate_mean
 
@@ -30,15 +30,9 @@ def compare_resemblance(
     cosines = measure_cosines(prompts, len(preferred))[len(preferred) :]
     neighbours = np.argsort(-cosines, axis=1, kind="stable")[:, :NUM_NEIGHBOURS]
 
-    wanted = [set(list_shingles(each["answer"])) for each in preferred]
     changes: list[float] = []
     for before, after, indices in zip(start, model, neighbours, strict=True):
-        references = [wanted[index] for index in indices]
-        changes.append(_measure_overlap(after["answer"], references) - _measure_overlap(before["answer"], references))
+        references = [preferred[index]["answer"] for index in indices]
+        old, new = (fmean(measure_overlap(each["answer"], text) for text in references) for each in (before, after))
+        changes.append(new - old)
     return estimate_mean(changes, [each["prompt"] for each in model], neutral=0.0)
-
-
-def _measure_overlap(text: str, references: Sequence[set[bytes]]) -> float:
-    """This is Dice's coefficient. A cosine would fall when a model rightly learns to be brief."""
-    shingles = set(list_shingles(text))
-    return fmean(2 * len(shingles & each) / (len(shingles) + len(each)) for each in references)

@@ -77,9 +77,9 @@ class Run:
         return self.path / str(self.summary.get("model_stage", ""))
 
     @property
-    def is_repaired(self) -> bool:
-        """Whether a pipeline has repaired the model of `trained_in`, so that the two have different weights."""
-        return bool(self.summary.get("repaired"))
+    def has_other_weights(self) -> bool:
+        """Whether a pipeline has repaired the model of `trained_in`, or has delivered its starting model instead."""
+        return bool(self.summary.get("repaired") or self.summary.get("untrained"))
 
     @property
     def created(self) -> str:

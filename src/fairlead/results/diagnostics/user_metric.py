@@ -2,31 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict, cast
 
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
-from fairlead.results.diagnostics.heldout import PairedChange, compare_column, decide
+from fairlead.results.diagnostics.heldout import decide
 from fairlead.results.diagnostics.outcome import MetricChange, UserMetric
+from fairlead.results.diagnostics.scored_pairs import ScoredPair, compare_pairs, join_pairs
 from fairlead.results.diagnostics.statistics import ALPHA
 from fairlead.results.tracking import RunDirectory
 
 FILE_NAME = "metric.json"
 NUM_FAILURES = 3
 """The number of low-scoring responses that a verdict shows."""
-
-
-class ScoredPair(TypedDict):
-    """The responses of the starting model and of the trained one to a held-out prompt."""
-
-    prompt_hash: str
-    prompt: str
-    decoding: str
-    before: str
-    after: str
-    score_before: float
-    score_after: float
 
 
 class MetricRecord(TypedDict):
@@ -51,15 +39,10 @@ def read_record(run: Path) -> MetricRecord | None:
 
 
 def join_records(first: MetricRecord | None, last: MetricRecord | None) -> MetricRecord | None:
-    """Compare the model of the last run of a chain with the start of the first, on the prompts that both held out."""
+    """Compare the model of the last run of a chain with the start of the first, if the same test has scored both."""
     if first is None or last is None or first["test"] is None or first["test"] != last["test"]:
         return None
-
-    starts = {(pair["prompt_hash"], pair["decoding"]): pair for pair in first["pairs"]}
-    pairs: list[ScoredPair] = []
-    for pair in last["pairs"]:
-        if (start := starts.get((pair["prompt_hash"], pair["decoding"]))) is not None:
-            pairs.append({**pair, "before": start["before"], "score_before": start["score_before"]})
+    pairs = join_pairs(first["pairs"], last["pairs"])
     return {**last, "pairs": pairs} if pairs else None
 
 
@@ -79,8 +62,8 @@ def summarise_metric(record: MetricRecord | None) -> UserMetric | None:
         return None
 
     name = record["name"]
-    main = _compare(greedy, ALPHA / record["num_tried"])
-    other = _compare(sampled, ALPHA) if sampled else None
+    main = compare_pairs(greedy, ALPHA / record["num_tried"])
+    other = compare_pairs(sampled) if sampled else None
 
     is_share = is_pass_or_fail(record)
     best_score = 1 if is_share else max(pair["score_after"] for pair in greedy)
@@ -97,10 +80,3 @@ def summarise_metric(record: MetricRecord | None) -> UserMetric | None:
         sampled=other and MetricChange(f"{name} of sampled responses", other.before, other.after, other.change),
         failures=[dict(pair) for pair in failing[:NUM_FAILURES]],
     )
-
-
-def _compare(pairs: Sequence[ScoredPair], alpha: float) -> PairedChange:
-    prompts = [pair["prompt_hash"] for pair in pairs]
-    first = {"values": [pair["score_before"] for pair in pairs]}
-    last = {"values": [pair["score_after"] for pair in pairs], "prompts": prompts}
-    return compare_column(first, last, "values", "reward", alpha=alpha)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from collections.abc import Sequence
+from dataclasses import asdict, replace
 from itertools import compress, cycle, islice
 
 from fairlead.results.diagnostics.actions import explain_falling_reward
@@ -37,6 +38,7 @@ from fairlead.results.diagnostics.heldout import (
     find_obstacle,
     has_verifier,
 )
+from fairlead.results.diagnostics.likeness import LIKENESS
 from fairlead.results.diagnostics.outcome import (
     Coverage,
     Figures,
@@ -52,6 +54,7 @@ from fairlead.results.diagnostics.outcome import (
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.remedies import Fix, RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Row, Run, as_list, as_text
+from fairlead.results.diagnostics.scored_pairs import ScoredPair, compare_pairs
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_change, find_direction
 from fairlead.utils import system
@@ -73,6 +76,9 @@ def examine_model(
     # Bonferroni's correction allows for the best of several checkpoints being lucky.
     sections = _judge_objective(run, first, last, ALPHA / num_tried)
     _add_learning(run, sections, learning)
+    is_underfitted = _is_underfitted(run, sections)
+    if check is not None and "likeness" in check.record:
+        judge_likeness(run, sections, check.record["likeness"]["pairs"], check.record["step"])
     if sections.result is Result.IMPROVED and (advice := explain_seen_prompts(run)):
         sections.result = Result.TOO_LITTLE  # A gain on prompts that were trained on is no evidence.
         sections.cause, sections.next = advice
@@ -84,7 +90,7 @@ def examine_model(
     findings = Findings(grounds, sections, doubts=doubts)
     if check is not None:
         sections.judge = check.judgement
-        _add_responses(run, findings, check, is_underfitted=_is_underfitted(run, sections, objective))
+        _add_responses(run, findings, check, is_underfitted=is_underfitted)
     elif first and last:
         # Without a check, the logs can only warn, and a verifier's gain needs no warning.
         is_verified_gain = objective is Result.IMPROVED and not doubts and has_verifier([first, last])
@@ -100,6 +106,24 @@ def examine_model(
     sections.objective = list(map(as_text, as_list(run.manifest.get("objective")))) or None
     sections.warnings += explain_falling_reward(run)
     return findings
+
+
+def judge_likeness(run: Run, verdict: Verdict, pairs: Sequence[ScoredPair], step: int) -> None:
+    """Put the likeness of the responses in the place of the objective, which becomes one of the other figures."""
+    # The same prompts choose between the stages, and the best of several can be lucky.
+    comparison = replace(compare_pairs(pairs, ALPHA / run.manifest.get("num_compared", 1)), metric=LIKENESS)
+    result = decide(comparison)
+
+    # A failed objective is the better explanation of responses that have not changed.
+    has_learned = verdict.result is Result.IMPROVED
+    if has_learned or result in (Result.IMPROVED, Result.WORSE):
+        verdict.cause, verdict.next = diagnose(run, result, comparison)
+    verdict.result = result
+
+    others: list[MetricChange] = []
+    if (own := verdict.figures) is not None:
+        others = [MetricChange(own.metric, own.before, own.after, own.change), *own.other_metrics]
+    verdict.figures = Figures(LIKENESS, comparison.before, comparison.after, comparison.change, step, others)
 
 
 def _defies_length_rule(baseline: LengthBaseline, check: Check | None) -> bool:
@@ -160,12 +184,12 @@ def _add_learning(run: Run, verdict: Verdict, learning: Learning | None) -> None
         verdict.next = f"fairlead evaluate {system.quote(str(run.path))} --pairs MORE_PAIRS.jsonl"
 
 
-def _is_underfitted(run: Run, verdict: Verdict, objective: Result) -> bool:
+def _is_underfitted(run: Run, verdict: Verdict) -> bool:
     """Return whether imitation was still lowering its held-out loss at the end, without a sign of too large steps."""
     is_imitation = verdict.figures is not None and verdict.figures.metric == "loss"
     losses = [loss for _, loss in run.points("eval/perplexity")]
     has_spiked = any(alarm.get("alarm") == "loss_spike" for alarm in run.alarms)
-    is_falling = objective is Result.IMPROVED and bool(losses) and losses[-1] == min(losses)
+    is_falling = verdict.result is Result.IMPROVED and bool(losses) and losses[-1] == min(losses)
     return is_imitation and is_falling and not has_spiked
 
 

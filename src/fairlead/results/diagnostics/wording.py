@@ -8,6 +8,7 @@ from typing import Any
 
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SET_NAMES
 from fairlead.results.diagnostics.defects import DESCRIPTIONS
+from fairlead.results.diagnostics.likeness import LIKENESS
 from fairlead.results.diagnostics.numbers import choose_decimals, number, signed
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.runs import Row, as_list, as_mapping, as_text, finite
@@ -15,7 +16,12 @@ from fairlead.utils.sanitize import escape_control_characters
 
 MAX_EXAMPLE_CHARACTERS = 200
 MAX_BRIEF_CHARACTERS = 80
-METRIC_LABELS = {"kl": "KL in nats", "length": "length in tokens", "finished": "share of responses that end"}
+METRIC_LABELS = {
+    LIKENESS: "likeness to the good responses",
+    "kl": "KL in nats",
+    "length": "length in tokens",
+    "finished": "share of responses that end",
+}
 COVERAGE_LABELS = {
     GREEDY: "greedy responses",
     SAMPLED: "sampled responses",
@@ -37,7 +43,7 @@ def describe_verdict(verdict: Mapping[str, Any]) -> Row | None:
         before, after, mean, low, high = figures
         count = number(as_mapping(main.get("change")).get("n"))
         short = f"{metric} {before} \u2192 {after}"
-        sentence = f"The held-out {metric} went from {before} to {after}."
+        sentence = f"The held-out {METRIC_LABELS.get(metric, metric)} went from {before} to {after}."
         uncertainty = f"The change is {mean}, with a 95 % interval of {low} to {high} over {count} prompts."
     return {
         "result": as_text(verdict.get("result")),
@@ -158,7 +164,7 @@ def _format_figures(figures: Mapping[str, Any]) -> list[str]:
     values = [value for value in map(finite, stored) if value is not None]
     if len(values) < len(stored):
         return []
-    if figures.get("is_share"):
+    if figures.get("is_share", figures.get("metric") == LIKENESS):
         percentages = [100 * value for value in values]
         return [*(f"{each:.0f}%" for each in percentages[:2]), *(f"{signed(each, 0)}%" for each in percentages[2:])]
     places = max(0, choose_decimals(values))

@@ -134,7 +134,7 @@ def _format_model(run: Run) -> Iterator[str]:
     seconds = get_total_seconds(run.summary) or end["seconds"]
     if stages := as_mapping(run.summary.get("stages")):
         trained = [name for name, each in stages.items() if each["verb"] == "train" and each["status"] != "omitted"]
-        is_obvious = len(trained) == 1 and not run.is_repaired
+        is_obvious = len(trained) == 1 and not run.has_other_weights
         source = "" if is_obvious else describe_source(run.summary)
         yield f"{run.path}: {', '.join(trained)} in {duration(seconds)}{source and f'; it delivers {source}'}"
     else:

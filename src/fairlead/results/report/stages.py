@@ -25,7 +25,8 @@ class StageOutcome:
 def describe_stages(home: Path, summary: Mapping[str, Any], names: Iterable[str]) -> dict[str, StageOutcome]:
     """Describe the named stages of the pipeline in ``home``, whose summary.json has the content ``summary``."""
     delivered = summary.get("model_stage")
-    successors = _find_successors(home, delivered) if delivered else {}
+    is_untrained = summary.get("untrained")
+    successors = _find_successors(home, delivered) if delivered and not is_untrained else {}
     omissions = read_json(home / ".omitted.json")
 
     def describe(name: str) -> StageOutcome:
@@ -38,7 +39,7 @@ def describe_stages(home: Path, summary: Mapping[str, Any], names: Iterable[str]
         if not delivered:
             model = ""
             outcome = "kept so far" if outcome == KEPT else outcome
-        elif name == delivered:
+        elif name == delivered and not is_untrained:
             model = "Delivered after a repair" if summary.get("repaired") else "Delivered"
             outcome = "set aside at first" if outcome == SET_ASIDE else outcome
         elif name in successors:
@@ -55,6 +56,8 @@ def describe_source(summary: Mapping[str, Any]) -> str:
     """Return where the model of a pipeline comes from, or an empty string for any other run."""
     if not (stage := summary.get("model_stage")):
         return ""
+    if summary.get("untrained"):
+        return "your own model, unchanged"
     return f"the {'repaired ' if summary.get('repaired') else ''}model of the stage {stage}"
 
 

@@ -116,7 +116,7 @@ def standalone_view(run: Run) -> Row | None:
 
 def _list_previews(run: Run) -> list[Row]:
     """A pipeline has the previews of one stage. They count only as far as they are from its start or its model."""
-    if run.is_repaired:
+    if run.has_other_weights:
         return []
     starts = [as_mapping(recipe.get("model")).get("path") for recipe in (run.recipe, read_recipe(run.trained_in))]
     if starts[0] == starts[1]:

@@ -48,6 +48,7 @@ def judge_against(
     eval_path: str | None = None,
     is_edited: bool = False,
     is_full: bool = False,
+    first_run: Path | None = None,
     repaired_model: Path | None = None,
 ) -> JudgedModel:
     """Repeat the evaluation and the response check of the run in ``folder``, as if it had started from ``origin``.
@@ -60,6 +61,7 @@ def judge_against(
         eval_path: a file that replaces the held-out rows.
         is_edited: whether the files of the saved model were changed, so that its own tokenizer and template count.
         is_full: whether to check the responses to all prompts.
+        first_run: a run that started from ``origin``, and may have the responses of that model already.
         repaired_model: where to save a repaired model, if the run's is damaged and a repair makes it sound. The result
             is then about that one.
     """
@@ -74,9 +76,9 @@ def judge_against(
     recipe = stage.recipe
 
     own = load_findings(run).sections
-    is_as_logged = own.scale is None and not run.is_repaired and not is_edited and eval_path is None
-    rows = _find_own_gain(folder, final) if is_as_logged else {}
-    evidence = _SwappedWeights(stage, {} if is_edited else {final: folder}, rows, is_full=is_full)
+    is_as_logged = own.scale is None and not run.has_other_weights and not is_edited and eval_path is None
+    rows = _find_own_rows(stage, folder, final) if is_as_logged else {}
+    evidence = _SwappedWeights(stage, {} if is_edited else {final: folder}, first_run, rows, is_full=is_full)
     if eval_path is not None:
         run = replace(run, manifest=run.manifest | {"seen_heldout": count_seen_heldout(stage)})
 
@@ -94,6 +96,8 @@ def judge_against(
         # The limit is about the last run alone, and the other fields describe how its weights came about.
         history = {name: getattr(own, name) for name in ("selection", "scale", "learning", "actions", "salvage")}
         findings.sections = replace(findings.sections, limit=None, **history)
+        if rows and stage.feedback is not None and first_run != folder and (figures := findings.sections.figures):
+            findings.sections.figures = replace(figures, other_metrics=[])  # They may be relative to another start.
         return JudgedModel(run, candidate, findings, check, metric=record)
 
     judged = judge(final)
@@ -119,6 +123,13 @@ def measure_metric(folder: Path, origin: str, scratch: Path, source: Any) -> Met
     inputs = follow_manifest(PythonInputs(), run.manifest)
     with stage.toolbox or nullcontext():
         return HeldoutMetric(stage, inputs, partial(_use_weights, stage)).compare(final)
+
+
+def save_start(folder: Path, origin: str, scratch: Path, target: Path) -> None:
+    """Save the weights of ``origin`` as the run in ``folder`` would have, with its template and its kind of adapter."""
+    directory = RunDirectory(folder)
+    stage = _load(resolve(directory.read_recipe()).recipe, origin, directory.read_manifest(), scratch)
+    save_weights(stage, target)
 
 
 def _load_both(run: Run, stored: Mapping[str, Any], origin: str, scratch: Path) -> tuple[RunContext, Candidate]:
@@ -160,7 +171,7 @@ def _repair(
         train_on_pairs(stage, pairs)
         _store_weights(stage, candidate)
 
-    evidence.forget_evaluations()  # The run's own gain was measured on other weights.
+    evidence.forget_evaluations()  # The run's own rows were measured on other weights.
     repaired = judge(candidate)
     training = f"{NUM_STEPS} steps of DPO against {len(pairs)} of its own defective responses"
     has_gain = repaired.verdict.result in (Result.IMPROVED, Result.SPECIALISED, Result.UNCONFIRMED)
@@ -178,17 +189,18 @@ def _repair(
     return repaired
 
 
-def _find_own_gain(folder: Path, final: Candidate) -> dict[Candidate, Row]:
-    """Return the evaluations of a preference loss against its own reference, if they show a gain.
-
-    Imitation raises the log-probability of a new reply for every prompt, also where the data reject it. Measured from
-    an earlier model, that rise would hide that the model has learned where the reply belongs.
-    """
+def _find_own_rows(stage: RunContext, folder: Path, final: Candidate) -> dict[Candidate, Row]:
+    """Return the run's evaluations against its own start, if there is no reason to repeat them against another."""
     by_step = {row["step"]: row for row in RunDirectory(folder).read_jsonl("heldout.jsonl")}
     first, last = by_step.get(START.step), by_step.get(final.step)
-    if first is None or last is None or not last["kind"].startswith("policy"):
+    if first is None or last is None:
         return {}
-    return {START: first, final: last} if judge_rows(first, last) is Result.IMPROVED else {}
+
+    # Imitation raises the log-probability of a new reply for every prompt, also where the data reject it. Measured
+    # from an earlier model, that rise would hide that a preference loss has taught where the reply belongs.
+    has_own_gain = last["kind"].startswith("policy") and judge_rows(first, last) is Result.IMPROVED
+    is_judged_by_likeness = stage.feedback is not None and can_check_responses(stage)
+    return {START: first, final: last} if has_own_gain or is_judged_by_likeness else {}
 
 
 def _load(recipe: Recipe, path: str, manifest: Mapping[str, Any], scratch: Path) -> RunContext:
@@ -227,15 +239,22 @@ class _SwappedWeights:
     """The `Evidence` on the weights that a stage was loaded with, and on others that `_store_weights` has written."""
 
     def __init__(
-        self, stage: RunContext, saved: Mapping[Candidate, Path], rows: Mapping[Candidate, Row], *, is_full: bool
+        self,
+        stage: RunContext,
+        saved: Mapping[Candidate, Path],
+        same_start: Path | None,
+        rows: Mapping[Candidate, Row],
+        *,
+        is_full: bool,
     ) -> None:
         self._stage = stage
         self.use = partial(_use_weights, stage)
         # Building an evaluation may compute the reference's log-probabilities, which known rows make unnecessary
         # unless the model is repaired. Full weights are their own reference only until they are first swapped.
         self._evaluate = None if rows and stage.models.is_peft else self._build_evaluation()
-        is_checked = is_full or can_check_responses(stage)
-        self.check = ResponseCheck(stage, self.use, is_full=is_full, saved=saved) if is_checked else None
+        self.check = None
+        if is_full or can_check_responses(stage):
+            self.check = ResponseCheck(stage, self.use, is_full=is_full, saved=saved, same_start=same_start)
         self._rows = dict(rows)
 
     def _build_evaluation(self) -> Evaluate:

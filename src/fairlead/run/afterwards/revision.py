@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 
 from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.evidence import Findings
-from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.runs import Run, read_run
 from fairlead.results.diagnostics.user_metric import MetricRecord, summarise_metric
 from fairlead.results.diagnostics.wording import format_change
@@ -88,10 +87,6 @@ def _share_with_pipeline(stage: Run, home: Run, fingerprint: str) -> None:
 
     later.keep_from(earlier)
     point_commands_to(later, stage.path, home.path)
-    if later.grounds.objective is Result.IMPROVED and earlier.grounds.objective in (Result.UNCHANGED, Result.WORSE):
-        # The pipeline has compared the responses with the good ones.
-        later.grounds = replace(later.grounds, objective=earlier.grounds.objective)
-        later.sections.cause = earlier.sections.cause
     target.write_findings(later)
 
     if (stage.path / damage.FILE_NAME).is_file():

@@ -20,8 +20,9 @@ from fairlead.config.schema import MAX_CHECK_PROMPTS, FilterSection
 from fairlead.data.heldout import hash_prompt, prompt_key
 from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
+from fairlead.results.diagnostics.scored_pairs import ScoredPair
 from fairlead.results.diagnostics.selection import START, Candidate
-from fairlead.results.diagnostics.user_metric import MetricRecord, ScoredPair
+from fairlead.results.diagnostics.user_metric import MetricRecord
 from fairlead.rollout.rewards import open_reward, sources
 from fairlead.rollout.rewards.load import check_prompts
 from fairlead.rollout.rewards.settings import FunctionSource

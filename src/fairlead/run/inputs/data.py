@@ -19,7 +19,7 @@ from fairlead.data.agent_rows import load_agent_rows
 from fairlead.data.cache import find_data_cache
 from fairlead.data.conversations import find_openers
 from fairlead.data.convert import PLURALS, convert_distinct, get_target_types
-from fairlead.data.disputes import DISPUTED, find_disputed, find_disputed_among
+from fairlead.data.disputes import DISPUTED, MAX_RECORDS, find_disputed, find_disputed_among
 from fairlead.data.filters import apply_filters
 from fairlead.data.heldout import (
     find_heldout_fraction,
@@ -37,7 +37,7 @@ from fairlead.data.record_sources import has_heldout
 from fairlead.data.records import RecordType, load_records
 from fairlead.data.rendering.trees import GivenSplit
 from fairlead.data.sources import Counts, has_revisions, pin_revision
-from fairlead.data.sources.rows import Disputed
+from fairlead.data.sources.rows import Disputed, Feedback
 from fairlead.data.variants import identify_prompts
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.codec import REDUCED_SIZE
@@ -135,6 +135,8 @@ class PythonInputs:
     """Whether the estimate of an earlier stage has included this run."""
     is_provisional: bool = False
     """See `RunContext.is_provisional`."""
+    num_compared: int = 0
+    """The number of stages, including this run, of which a pipeline keeps the one with the best responses."""
 
 
 def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:
@@ -146,6 +148,7 @@ def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> Python
         guards_heldout=inputs.guards_heldout and manifest.get("guards_heldout", not manifest),
         interleaves_labels=manifest.get("interleaves_labels", not manifest),
         heldout_hashes=manifest.get("heldout_prompts", inputs.heldout_hashes),
+        num_compared=manifest.get("num_compared", 0) if manifest else inputs.num_compared,
     )
 
 
@@ -173,15 +176,18 @@ def load_splits(
         sizes = {name: Counts(read=len(each.records), kept=len(each.records)) for name, each in given.splits.items()}
         return recipe, given.splits["train"].records, given.splits.get("eval", GivenSplit(())).records, sizes
     read_type = READ_TYPES.get(recipe.data.read_as or "", record)
-    if read_type is record:
-        return _read_splits(recipe, record, given, progress)
-    if record not in get_target_types(read_type):
+    if read_type is not record and record not in get_target_types(read_type):
         raise ConfigError(
             f"data.read_as={recipe.data.read_as} gives {PLURALS[read_type]}, but the run needs {PLURALS[record]}",
             hint="remove data.read_as",
         )
 
     recipe, records, heldout, counts = _read_splits(recipe, read_type, given, progress)
+    if given.num_compared and read_type in (Preference, Labelled):
+        counts["train"].feedback = Feedback(records, heldout[:MAX_RECORDS], given.num_compared)
+    if read_type is record:
+        return recipe, records, heldout, counts
+
     if recipe.data.drop_disputed and can_drop_disputed(recipe, record):
         records = _drop_disputed(records, heldout, counts["train"])
 

@@ -187,6 +187,7 @@ def load_run(recipe: Recipe, setup: RunSetup) -> LoadedRun:
         is_provisional=inputs.is_provisional,
         given_splits=inputs.splits,
         disputed=data.counts["train"].disputed or Disputed(),
+        feedback=data.counts["train"].feedback,
         closes_responses=is_causal_reward_model and not inputs.splits,
         counts={split: _serialize_counts(counts) for split, counts in data.counts.items()},
         phases=setup.phases,
@@ -226,6 +227,9 @@ def _read_data(recipe: Recipe, setup: RunSetup, *, has_tools: bool) -> _Data:
         tokenizer, trained_template = load_run_tokenizer(recipe, inputs, iter_tokenizer_texts(records), role)
         if not (inputs.splits or inputs.is_trl_script or manifest.get("template") == "plain"):
             records, heldout = (restore_rendered_prompts(recipe, tokenizer, each) for each in (records, heldout))
+            if (feedback := counts["train"].feedback) is not None:
+                restored = restore_rendered_prompts(recipe, tokenizer, feedback.heldout)
+                counts["train"].feedback = replace(feedback, heldout=restored)
     chooses_length = setup.is_length_automatic and "data.max_length" not in recipe.auto
 
     first_image = next((count.first_image for count in counts.values() if count.first_image), "")

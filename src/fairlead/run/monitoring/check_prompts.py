@@ -21,12 +21,15 @@ from fairlead.results.diagnostics.repetition import ends_in_cycle
 from fairlead.results.diagnostics.selection import Purpose
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.sampling.requests import Job
+from fairlead.run.monitoring.feedback import list_heldout_prompts
 from fairlead.run.monitoring.other_prompts import add_answer, add_system_prompts, read_earlier_task, read_everyday
 from fairlead.types import Prompt, Sampling
 
 BUILTIN_LIMITS = {EVERYDAY: MAX_TOKENS, QUESTIONS: questions.MAX_ANSWER_TOKENS}
 """The sets of built-in prompts, and the length limits of their responses."""
 OTHER_SETS = (*BUILTIN_LIMITS, EARLIER)
+COMPARED_SETS = {"held-out greedy": GREEDY, "held-out sampled": SAMPLED}
+"""The sets with all held-out prompts of a file of feedback, and how each is decoded. They are read for the likeness."""
 BUDGET_SHARE = 0.05
 """The first look grows for as long as it has at most this share of the tokens that the run has trained on."""
 ENDLESS_CYCLE_TOKENS = 128
@@ -55,6 +58,11 @@ class CheckPrompts:
         self._earlier = read_earlier_task(stage)
         self.heldout = baseline.select_prompts(list(map(add_answer, islice(stage.eval_records, MAX_RECORDS))))
         """The verdict's greedy set begins with these."""
+
+        self._compared = baseline.select_prompts(list_heldout_prompts(stage.feedback))[:limit] if stage.feedback else []
+        self.compared_batches = [
+            Batch("verdict", name, 0, len(self._compared)) for name in COMPARED_SETS if self._compared
+        ]
 
         candidates = self._list_candidates(limit)
         self.sets: dict[Purpose, dict[str, list[Prompt]]] = {
@@ -100,12 +108,19 @@ class CheckPrompts:
         return [Batch(purpose, name, first, min(first + step, total)) for first in range(0, min(size, total), step)]
 
     def get(self, batch: Batch) -> list[Prompt]:
+        if batch.name in COMPARED_SETS:
+            return self._compared
         return self.sets[batch.purpose][batch.name][batch.first : batch.stop]
 
     def build_job(self, batch: Batch) -> Job:
         prompts = self.get(batch)
         if batch.name == SAMPLED:
             return Job(prompts, self._baseline.sampling, get_probe_key(self._stage), batch.first)
+
+        if batch.name in COMPARED_SETS:  # PPO's own temperature would make it incomparable with the other stages.
+            top_k = 1 if COMPARED_SETS[batch.name] == GREEDY else 0
+            sampling = Sampling(self._baseline.sampling.max_new_tokens, top_k=top_k)
+            return Job(prompts, sampling, get_probe_key(self._stage), is_settled=_is_endless)
 
         if batch.name == GREEDY:
             sampling = replace(self._baseline.sampling, top_k=1)

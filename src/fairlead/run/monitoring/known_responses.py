@@ -1,15 +1,16 @@
-"""Hands a model's responses to the built-in prompts from the check of its own run to the check of a later one."""
+"""Hands responses from the check of one run to that of a later one, so that each model answers a prompt once."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from fairlead import __version__
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.errors import RunError
+from fairlead.models.loading.fingerprint import fingerprint_folder
 from fairlead.results.diagnostics.damage import FILE_NAME
 from fairlead.results.diagnostics.defects import ParsedResponse
 from fairlead.results.tracking import RunDirectory
@@ -19,6 +20,8 @@ from fairlead.rollout.sampling.requests import Job
 
 @dataclass(frozen=True, slots=True)
 class KnownBatch:
+    name: str
+    """The set that the prompts belong to."""
     limit: int
     responses: list[ParsedResponse]
 
@@ -29,26 +32,34 @@ class KnownBatch:
         return has_same_prompts and max(map(len, prompt_ids)) + self.limit <= stage.renderer.max_length
 
 
-def store_known(stage: RunContext, batches: Sequence[KnownBatch]) -> dict[str, Any]:
-    """Return the field `builtin` of response_check.json."""
-    return {"setup": _describe_setup(stage), "batches": list(map(asdict, batches))}
+Side = Literal["start", "model"]
 
 
-def read_known(stage: RunContext, model: str | Path | None) -> list[KnownBatch]:
-    """Return what the run that saved ``model`` has sampled from it, unless this run loads it differently."""
+def store_known(stage: RunContext, batches: Mapping[Side, Sequence[KnownBatch]]) -> dict[str, Any]:
+    """Return the field `known` of response_check.json."""
+    return {"setup": _describe_setup(stage), **{side: list(map(asdict, each)) for side, each in batches.items()}}
+
+
+def read_known(stage: RunContext, model: str | Path | None, side: Side = "model") -> list[KnownBatch]:
+    """Return what the run that saved ``model`` has sampled from it or from its start, unless the setup differs."""
 
     def read() -> dict[str, Any]:
+        if not model:
+            return {}
+        run = RunDirectory(get_run_folder(Path(model)))
         try:
-            return RunDirectory(get_run_folder(Path(model))).read_json(FILE_NAME).get("builtin", {}) if model else {}
+            known = run.read_json(FILE_NAME).get("known", {})
+            is_unedited = run.read_json("summary.json").get("model_fingerprint") == fingerprint_folder(run.model)
         except RunError:
             return {}
+        return known if is_unedited else {}
 
     stored = stage.ranks.broadcast(read)
     if stored.get("setup") != _describe_setup(stage):
         return []
     return [
-        KnownBatch(batch["limit"], [ParsedResponse(**fields) for fields in batch["responses"]])
-        for batch in stored["batches"]
+        KnownBatch(batch["name"], batch["limit"], [ParsedResponse(**fields) for fields in batch["responses"]])
+        for batch in stored[side]
     ]
 
 

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from fairlead.algorithms.settings.distill import Settings as DistillationSettings
 from fairlead.algorithms.shared.context import RunContext
@@ -24,16 +24,20 @@ from fairlead.models.roles import Models
 from fairlead.results.diagnostics import questions
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
 from fairlead.results.diagnostics.defects import Measurement, Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.results.diagnostics.likeness import Likeness
 from fairlead.results.diagnostics.sameness import resembles
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
 from fairlead.rollout.sampling.requests import Job
-from fairlead.run.monitoring.check_prompts import BUILTIN_LIMITS, OTHER_SETS, Batch, CheckPrompts
+from fairlead.run.monitoring.check_prompts import BUILTIN_LIMITS, COMPARED_SETS, OTHER_SETS, Batch, CheckPrompts
 from fairlead.run.monitoring.content_judge import ContentJudge
-from fairlead.run.monitoring.known_responses import KnownBatch, read_known, store_known
+from fairlead.run.monitoring.feedback import compare_with_feedback
+from fairlead.run.monitoring.known_responses import KnownBatch, Side, read_known, store_known
 from fairlead.types import Prompt, Rollout
 
 MIN_JUDGED_PROMPTS = 32
 """With fewer prompts per set, the interval of a judge's win rate would nearly always include 50 %."""
+REUSED_SETS = (*BUILTIN_LIMITS, *COMPARED_SETS)
+"""The sets whose prompts are the same in all stages of a pipeline."""
 
 _Responses = dict[Batch, list[ParsedResponse]]
 
@@ -49,6 +53,7 @@ class ResponseCheck:
     Args:
         is_full: whether to read all prompts, and not only as many as the run's size and the results call for.
         saved: for a candidate, the run that has saved it. The responses of that run's check are not sampled again.
+        same_start: another run from the same starting model, whose responses are not sampled again either.
     """
 
     def __init__(
@@ -58,11 +63,14 @@ class ResponseCheck:
         *,
         is_full: bool = False,
         saved: Mapping[Candidate, Path] | None = None,
+        same_start: Path | None = None,
     ) -> None:
         self._stage = stage
         self._use_weights = use_weights
         self._is_full = is_full
         self._saved = {START: stage.recipe.model.path, **(saved or {})}
+        self._same_start = same_start
+        self._likeness: dict[Candidate, Likeness] = {}
         self._jobs: dict[Batch, Job] = {}
         self._same_with_other_image: dict[Candidate, list[bool]] = {}
         self.judge = None if stage.recipe.train.judge is None else ContentJudge(stage)
@@ -100,9 +108,10 @@ class ResponseCheck:
                 for name in self.prompts.sets[purpose]
                 for batch in self.prompts.list_batches(purpose, name, self._first_look * num_looks.get(name, 1))
             ]
-            self._sample_start([batch for batch in batches if batch not in self._jobs])
+            compared = self.prompts.compared_batches if purpose == "verdict" else []
+            self._sample_start([batch for batch in (*batches, *compared) if batch not in self._jobs])
 
-        missing = [batch for batch in batches if batch not in responses]
+        missing = [batch for batch in (*batches, *compared) if batch not in responses]
         known = self._find_known(candidate, missing)
         responses |= {batch: each.responses for batch, each in known.items() if each.limit == self._get_limit(batch)}
         with self._use_weights(candidate):
@@ -114,6 +123,9 @@ class ResponseCheck:
         with self._use_weights(START):
             self._score(scored, responses)
             record = self._build_record(candidate, purpose, batches)
+            if compared:
+                record["likeness"] = self._measure_likeness(candidate)
+        record["known"] = self._store_known(candidate, [*batches, *compared])
 
         if self.judge is not None:
             self._add_wins(self.judge, candidate, batches, record)
@@ -143,18 +155,45 @@ class ResponseCheck:
         }
         if self.prompts.omitted:
             record["omitted"] = self.prompts.omitted
-        if builtin := [batch for batch in batches if batch.name in BUILTIN_LIMITS]:
-            known = [KnownBatch(self._get_limit(batch), responses[batch]) for batch in builtin]
-            record["builtin"] = store_known(self._stage, known)
         return record
+
+    def _measure_likeness(self, candidate: Candidate) -> Likeness:
+        if candidate not in self._likeness:
+            batches = self.prompts.compared_batches
+            before, after = (
+                {COMPARED_SETS[batch.name]: self.responses[each][batch] for batch in batches}
+                for each in (START, candidate)
+            )
+            prompts = self.prompts.get(batches[0])
+            self._likeness[candidate] = compare_with_feedback(self._stage, prompts, before, after, self._norms)
+        return self._likeness[candidate]
 
     def _get_limit(self, batch: Batch) -> int:
         return self._jobs[batch].sampling.max_new_tokens
 
+    def _store_known(self, candidate: Candidate, batches: Sequence[Batch]) -> dict[str, Any]:
+        reused = [batch for batch in batches if batch.name in REUSED_SETS]
+        sides: dict[Side, _Responses] = {"start": self.responses[START], "model": self.responses[candidate]}
+        known: dict[Side, list[KnownBatch]] = {
+            side: [KnownBatch(batch.name, self._get_limit(batch), responses[batch]) for batch in reused]
+            for side, responses in sides.items()
+        }
+        return store_known(self._stage, known)
+
     def _find_known(self, candidate: Candidate, batches: Sequence[Batch]) -> dict[Batch, KnownBatch]:
-        builtin = [batch for batch in batches if batch.name in BUILTIN_LIMITS]
-        stored = read_known(self._stage, self._saved.get(candidate)) if builtin else []
-        return {batch: each for batch in builtin for each in stored if each.answers(self._jobs[batch], self._stage)}
+        reused = [batch for batch in batches if batch.name in REUSED_SETS]
+        if not reused:
+            return {}
+
+        stored = read_known(self._stage, self._saved.get(candidate))
+        if candidate == START:
+            stored += read_known(self._stage, self._same_start, "start")
+        return {
+            batch: each
+            for batch in reused
+            for each in stored
+            if each.name == batch.name and each.answers(self._jobs[batch], self._stage)
+        }
 
     def _add_wins(
         self, judge: ContentJudge, candidate: Candidate, batches: Sequence[Batch], record: CheckRecord
@@ -192,7 +231,7 @@ class ResponseCheck:
                 start[batch] = known.responses
 
         # The built-in prompts get their own batches here, so that the cached responses do not depend on the data.
-        for names, is_cached in ((BUILTIN_LIMITS, True), ([EARLIER], False)):
+        for names, is_cached in ((BUILTIN_LIMITS, True), ([EARLIER, *COMPARED_SETS], False)):
             group = [batch for batch in batches if batch.name in names and batch not in start]
             results = baseline.sample_past_reasoning([self._jobs[batch] for batch in group], is_cached=is_cached)
             for batch, (job, rollouts) in zip(group, results, strict=True):
@@ -208,7 +247,7 @@ class ResponseCheck:
         """Sample and grade the batches. All are sampled together, except for episodes with tools."""
         stage = self._stage
         sampler = RunSampler(stage, models=models)
-        plain = [batch for batch in batches if stage.toolbox is None or batch.name in OTHER_SETS]
+        plain = [batch for batch in batches if stage.toolbox is None or batch.name in (*OTHER_SETS, *COMPARED_SETS)]
         results = sampler.sample_together([self._jobs[batch] for batch in plain])
         rollouts = dict(zip(plain, results, strict=True))
 
