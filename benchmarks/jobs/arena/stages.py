@@ -33,7 +33,7 @@ STAGES = ("sft", "dpo", "kto", "ppo")
 
 
 def measure_stages(task: Task, run: Path, tests: Sequence[Row], folder: Path) -> list[Row]:
-    """Grade each stage that `align` has decided on. A row has the hashes of the held-out prompts, and not their text."""
+    """Grade each stage that `align` has decided on. A row has only the hashes of the held-out prompts."""
     rows: list[Row] = []
     for name in STAGES:
         stage = RunDirectory(run / name)

@@ -24,6 +24,7 @@ from tests.tiny import build_tiny_base
 from typer.testing import CliRunner
 
 import fairlead
+from fairlead.algorithms.shared.measurement.sampling import RunSampler
 from fairlead.apps.cli import app
 from fairlead.apps.pipeline import result as pipeline_result
 from fairlead.apps.pipeline.run import _Execution
@@ -66,10 +67,19 @@ def list_decisions(summary):
 
 def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
     result = align(settings={"tracking.console": True})
-    assert repr(result).startswith("runs/align\nverdict: improved (")
+    assert repr(result).startswith("runs/align\nverdict: improved (likeness to the good responses ")
     assert list_statuses(result.summary) == {"sft": "ran", "dpo": "ran", "reward": "omitted", "ppo": "omitted"}
     assert (respond("chat"), respond(result), result.summary["verdict"]["result"]) == (COLD, KIND, "improved")
     assert json.loads(Path("runs/align/summary.json").read_bytes()) == result.summary
+
+    # The first line reaches from the given model to the delivered one, with the scores that have chosen that.
+    sft, dpo = (RunDirectory(result.path / name).read_json("summary.json")["verdict"] for name in ("sft", "dpo"))
+    assert (result.verdict["before"], sft["after"], dpo["after"]) == (
+        sft["before"],
+        dpo["before"],
+        result.verdict["after"],
+    )
+    assert result.verdict["before"] < 0.4 and result.verdict["after"] > 0.8 and result.verdict["cause"] is None
     assert "align: improved" in Path("runs/align/report.html").read_text("utf-8")
     entry, *stages = list_runs(Path("runs").resolve())
     assert (entry["name"], entry["opens"], entry["model"], len(stages)) == ("align", "align", "policy", 2)
@@ -82,6 +92,20 @@ def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
         with pytest.raises(RunError, match="align-2"):
             align(**change)
     assert set(list_statuses(align(settings={"tracking.console": True}).summary).values()) == {"skipped", "omitted"}
+
+
+@pytest.mark.slow
+def test_each_model_responds_to_the_held_out_prompts_once(monkeypatch):
+    sample_together = RunSampler.sample_together
+    sampled = []
+
+    def count(sampler, jobs, **options):
+        sampled.extend(job for job in jobs if "good" in job.prompts[0].columns)
+        return sample_together(sampler, jobs, **options)
+
+    monkeypatch.setattr(RunSampler, "sample_together", count)
+    assert align().summary["model_stage"] == "dpo"
+    assert [(len(job.prompts), job.sampling.top_k) for job in sampled] == [(20, 1), (20, 0)] * 3
 
 
 @pytest.mark.slow
@@ -186,7 +210,7 @@ def test_ctrl_c_leaves_the_best_model_so_far_and_the_same_command_goes_on(monkey
         "sft",
         "improved",
     )
-    assert respond("runs/align") == KIND and "verdict: improved" in capsys.readouterr().err
+    assert respond("runs/align") == KIND and "verdict: improved (likeness" in capsys.readouterr().err
 
     summary = align().summary
     assert (summary["status"], list_statuses(summary)["sft"], list_statuses(summary)["dpo"]) == (
@@ -252,7 +276,9 @@ def test_a_new_reply_for_one_subject_only_is_a_gain():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("harmful", "stage", "outcome"), [("dpo", "sft", "improved"), ("sft dpo", "dpo", "damaged")])
+@pytest.mark.parametrize(
+    ("harmful", "stage", "outcome"), [("dpo", "sft", "improved"), ("sft dpo", "dpo", "no measurable change")]
+)
 def test_harm_that_only_the_final_comparison_finds_leaves_an_earlier_sound_model(monkeypatch, harmful, stage, outcome):
     judge_chain = pipeline_result._judge_chain
 
@@ -267,8 +293,8 @@ def test_harm_that_only_the_final_comparison_finds_leaves_an_earlier_sound_model
     assert list_decisions(result.summary) == {"sft": "kept", "dpo": "kept"}
     assert (result.summary["model_stage"], result.verdict["result"]) == (stage, outcome)
     weights = (file_sha256(folder / "model" / "model.safetensors") for folder in (result.path, result.path / stage))
-    assert len(set(weights)) == 1
-    assert any("dpo is: damaged" in each for each in result.verdict["warnings"]) == (stage == "sft")
+    assert (len(set(weights)), respond(result)) == ((1, KIND) if stage == "sft" else (2, COLD))
+    assert "dpo is: damaged" in " ".join([result.verdict["cause"] or "", *result.verdict["warnings"]])
 
 
 @pytest.mark.slow
@@ -284,7 +310,7 @@ def test_a_final_comparison_that_fails_does_not_cost_the_result(monkeypatch):
 @pytest.mark.slow
 def test_the_result_of_adapters_works_with_the_other_commands(monkeypatch):
     result = align(settings={"sft": True, "train.steps": 2}, defaults=QUICK)
-    assert "compared with chat" in result.summary["verdict"]["cause"]
+    assert result.verdict["metric"] == "likeness"
     assert fairlead.evaluate(result, reference="beginning", max_new_tokens=4).keys() == {"chat", "align"}
     for command in (
         "merge runs/align --out merged",

@@ -78,7 +78,7 @@ def decide(verdict: Verdict, likeness: Likeness | None, metric: MetricRecord | N
         subject = "The likeness to the good responses"
         pairs = likeness["pairs"]
         is_share = True
-    else:  # The data are no feedback, so the run's own reward or demonstrations are the user's goal.
+    else:  # The user has switched the check off, or their goal is the run's own reward or demonstrations.
         reason = f"Its verdict is: {verdict.title}."
         return Decision(verdict.result in GAINS, not verdict.is_usable, reason, falls_short=True)
 

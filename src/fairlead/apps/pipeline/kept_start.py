@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from fairlead.apps.pipeline.decisions import list_chains, read_decision, read_likeness
+from fairlead.apps.pipeline.decisions import list_chains, read_likeness
 from fairlead.apps.pipeline.delivery import Outcome
 from fairlead.errors import FairleadError, Interrupted
 from fairlead.results.diagnostics import user_metric
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
-from fairlead.results.diagnostics.decision import Grounds
+from fairlead.results.diagnostics.decision import GAINS, Grounds
 from fairlead.results.diagnostics.evidence import Findings
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
 from fairlead.results.tracking import RunDirectory
-from fairlead.utils import messages
+from fairlead.utils import messages, system
 
 
-def keep_start(runs: Sequence[Path], scratch: Path) -> Outcome | None:
-    """Save the first run's starting model in ``scratch``. Return None if there is none, or it cannot be loaded here."""
+def keep_start(runs: Sequence[Path], harmful: Mapping[Path, Verdict], scratch: Path) -> Outcome | None:
+    """Save the first run's starting model in ``scratch``. Return None if there is none, or it cannot be loaded here.
+
+    ``harmful`` has the verdicts on the runs that did harm. The responses of the others were no better.
+    """
     from fairlead.run.afterwards.chain import save_start
 
     origin = RunDirectory(runs[0]).read_recipe()["model"]["path"]
@@ -38,27 +41,22 @@ def keep_start(runs: Sequence[Path], scratch: Path) -> Outcome | None:
         messages.warn(f"warning: use {origin} itself, which could not be saved as the result: {error.message}")
         return None
 
-    verdict = read_verdict(closest)
-    notes = [
-        f"Your model is still the best, so the result has the weights of {origin}.",
-        *map(_describe_failure, runs),
-        *filter(None, [None if verdict.is_usable else verdict.cause]),
-        _suggest_data(closest, verdict),
-    ]
-    next_command = verdict.next if verdict.result is not Result.IMPROVED else f"fairlead report {runs[0].parent}"
-    findings = Findings(Grounds(Result.UNCHANGED), Verdict(None, next=next_command), notes=notes)
+    verdict = harmful.get(closest) or read_verdict(closest)
+    notes = [f"Your model is still the best, so the result has the weights of {origin}."]
+    for run in runs:
+        if run in harmful:
+            notes.append(f"The verdict on {run} is: {harmful[run].title}.")
+        else:
+            notes.append(f"The responses of {run} are no better.")
+    notes += filter(None, [verdict.cause, _suggest_data(closest, verdict)])
+
+    # The verdict on a stage that did no harm may suggest chatting with it.
+    has_gain = verdict.result in GAINS
+    next_command = f"fairlead chat {system.quote(origin)}" if has_gain else verdict.next
+    sections = Verdict(None, next=next_command, warnings=verdict.warnings if closest in harmful else [])
+    findings = Findings(Grounds(Result.UNCHANGED), sections, notes=notes)
     chain = list(dict.fromkeys([runs[0], closest]))
     return Outcome(chain, findings, _score_start(runs[0]), model=scratch / "model", is_start=True)
-
-
-def _describe_failure(run: Path) -> str:
-    verdict = read_verdict(run)
-    if not verdict.is_usable:
-        return f"The verdict on {run} is: {verdict.title}."
-    decision = read_decision(run)
-    if decision is not None and not decision.is_better:
-        return f"The responses of {run} are no better."
-    return f"Compared with your model, {run} does harm."
 
 
 def _suggest_data(run: Path, verdict: Verdict) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from fairlead.errors import FairleadError, Interrupted, ModelError, TrainingErro
 from fairlead.results.diagnostics import damage, user_metric
 from fairlead.results.diagnostics.decision import Grounds
 from fairlead.results.diagnostics.evidence import Findings
-from fairlead.results.diagnostics.outcome import Result, read_verdict
+from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
 from fairlead.results.diagnostics.runs import read_run
 from fairlead.results.diagnostics.scored_pairs import join_pairs
 from fairlead.results.diagnostics.verdict import judge_likeness
@@ -46,24 +46,40 @@ def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
     try:
         outcome = _choose_model(runs, scratch, repair=repair)
         outcome.findings.sections.warnings += _describe_failed_rewards(stage)
-        summary = _hand_over(stage.home, runs, outcome)
+        summary = _hand_over(stage.home, outcome)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
     RunDirectory(stage.folder).write_json("summary.json", summary)
 
 
 def _choose_model(runs: Sequence[Path], scratch: Path, *, repair: bool) -> Outcome:
+    harmful = _list_harmful(runs)
     for chain in list_chains(runs):
-        own = read_verdict(chain[-1])
-        if not (own.is_usable or (repair and own.result is Result.DAMAGED)):
+        run = chain[-1]
+        if run in harmful and not (repair and harmful[run].result is Result.DAMAGED):
             continue
 
         # Each stage was compared only with the one before it, so small harms may have added up to a large one.
         outcome = _judge_chain(chain, scratch, _join_metric(runs, chain), repair=repair)
         if outcome.verdict.is_usable:
-            return outcome
-        _record_damage(chain[-1], outcome.findings)
-    return keep_start(runs, scratch) or _combine(runs, runs)
+            return _warn_of_later_runs(outcome, runs, harmful)
+        harmful[run] = outcome.verdict
+        _record_damage(run, outcome.findings)
+    return keep_start(runs, harmful, scratch) or _combine(runs, runs)
+
+
+def _list_harmful(runs: Sequence[Path]) -> dict[Path, Verdict]:
+    return {run: verdict for run in runs if not (verdict := read_verdict(run)).is_usable}
+
+
+def _warn_of_later_runs(outcome: Outcome, runs: Sequence[Path], harmful: Mapping[Path, Verdict]) -> Outcome:
+    final = outcome.chain[-1]
+    outcome.findings.sections.warnings += [
+        f"The model is that of {final}, because the verdict on {run} is: {harmful[run].title}."
+        for run in runs[runs.index(final) + 1 :]
+        if run in harmful
+    ]
+    return outcome
 
 
 def _record_damage(run: Path, findings: Findings) -> None:
@@ -79,7 +95,7 @@ def publish_unfinished(home: Path, runs: Sequence[Path]) -> None:
     """Hand over the best sound model of a pipeline that was stopped after these runs, if there is one."""
     outcomes = (_combine(runs, chain) for chain in list_chains(runs))
     if sound := next((each for each in outcomes if each.verdict.is_usable), None):
-        _hand_over(home, runs, sound)
+        _hand_over(home, _warn_of_later_runs(sound, runs, _list_harmful(runs)))
 
 
 def _combine(runs: Sequence[Path], chain: Sequence[Path]) -> Outcome:
@@ -117,13 +133,8 @@ def _join_metric(runs: Sequence[Path], chain: Sequence[Path]) -> user_metric.Met
     return record
 
 
-def _hand_over(home: Path, runs: Sequence[Path], outcome: Outcome) -> dict[str, Any]:
-    final = outcome.chain[-1]
-    for run in () if outcome.is_start else runs[runs.index(final) + 1 :]:
-        if not (passed_over := read_verdict(run)).is_usable:
-            warning = f"The model is that of {final}, because the verdict on {run} is: {passed_over.title}."
-            outcome.findings.sections.warnings.append(warning)
-    point_commands_to(outcome.findings, final, home)
+def _hand_over(home: Path, outcome: Outcome) -> dict[str, Any]:
+    point_commands_to(outcome.findings, outcome.chain[-1], home)
     return deliver(home, outcome)
 
 

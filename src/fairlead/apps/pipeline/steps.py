@@ -242,7 +242,7 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
             later_stages=_list_later_stages(pipeline, stage),
             was_estimated=_was_estimated(pipeline, stage),
             is_provisional=stage.keep_if_better and any(each.verb == "result" for each in pipeline.stages),
-            num_compared=sum(each.keep_if_better for each in pipeline.stages) if stage.keep_if_better else 0,
+            num_compared=sum(each.keep_if_better for each in pipeline.stages),
         )
         run_stage(resolved, inputs, folder=run.path)
 

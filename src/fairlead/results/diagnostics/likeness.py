@@ -27,6 +27,8 @@ from fairlead.results.diagnostics.scored_pairs import ScoredPair
 from fairlead.results.diagnostics.statistics import Numbers, Prompts, estimate_mean
 
 LIKENESS = "likeness"
+MIN_LIKENESS_CHANGE = 0.02
+"""A smaller change can be measurable if one word changes in every response, but it is no reason for a verdict."""
 MAX_SHARE_OF_FLAWS = 0.05
 """A further stage is not worth its time if it could correct no more than this share of the responses."""
 

@@ -38,7 +38,7 @@ from fairlead.results.diagnostics.heldout import (
     find_obstacle,
     has_verifier,
 )
-from fairlead.results.diagnostics.likeness import LIKENESS
+from fairlead.results.diagnostics.likeness import LIKENESS, MIN_LIKENESS_CHANGE
 from fairlead.results.diagnostics.outcome import (
     Coverage,
     Figures,
@@ -57,6 +57,7 @@ from fairlead.results.diagnostics.runs import Row, Run, as_list, as_text
 from fairlead.results.diagnostics.scored_pairs import ScoredPair, compare_pairs
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_change, find_direction
+from fairlead.results.diagnostics.voting import format_vote_command
 from fairlead.utils import system
 
 
@@ -111,12 +112,16 @@ def examine_model(
 def judge_likeness(run: Run, verdict: Verdict, pairs: Sequence[ScoredPair], step: int) -> None:
     """Put the likeness of the responses in the place of the objective, which becomes one of the other figures."""
     # The same prompts choose between the stages, and the best of several can be lucky.
-    comparison = replace(compare_pairs(pairs, ALPHA / run.manifest.get("num_compared", 1)), metric=LIKENESS)
+    comparison = compare_pairs(pairs, ALPHA / run.manifest.get("num_compared", 1))
+    comparison = replace(comparison, metric=LIKENESS, is_negligible=abs(comparison.change.mean) < MIN_LIKENESS_CHANGE)
     result = decide(comparison)
 
-    # A failed objective is the better explanation of responses that have not changed.
+    # If the objective has failed too, its own advice is the better explanation of responses that have not changed.
     has_learned = verdict.result is Result.IMPROVED
-    if has_learned or result in (Result.IMPROVED, Result.WORSE):
+    if has_learned and result is Result.UNCHANGED:
+        verdict.cause = "The training objective improved, but the responses are not measurably more like the good ones."
+        verdict.next = format_vote_command(run.path)
+    elif has_learned or result in (Result.IMPROVED, Result.WORSE):
         verdict.cause, verdict.next = diagnose(run, result, comparison)
     verdict.result = result
 

@@ -31,7 +31,8 @@ def offers_votes(recipe: Mapping[str, Any], manifest: Mapping[str, Any], summary
     verdict = Verdict.from_summary(summary)
     has_heldout_prompts = verdict.result is not None and recipe.get("algorithm") != "pretrain"
     is_decided = verdict.votes is not None and verdict.votes.result is not Result.UNCHANGED
-    return has_heldout_prompts and not is_decided and find_obstacle(recipe, manifest) is None
+    is_open = has_heldout_prompts and not is_decided and not summary.get("untrained")
+    return is_open and find_obstacle(recipe, manifest) is None
 
 
 def format_vote_command(run: Path) -> str:

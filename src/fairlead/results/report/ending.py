@@ -66,7 +66,8 @@ def format_brief_summary(folder: Path) -> str:
     run = read_run(folder)
     verdict = format_brief_verdict(as_mapping(run.summary.get("verdict")), _list_changed_responses(folder))
     lines = [*_format_model(run), escape_control_characters(verdict), *_format_episodes(run)]
-    if offers_votes(run.recipe, run.manifest, run.summary):
+    is_suggested = Verdict.from_summary(run.summary).next == format_vote_command(folder)
+    if offers_votes(run.recipe, run.manifest, run.summary) and not is_suggested:
         lines.append(f"  Judge it yourself: {format_vote_command(folder)}")
     return "\n".join(lines)
 

@@ -9,6 +9,7 @@ from fairlead.results.diagnostics import damage
 from fairlead.results.diagnostics.evidence import Findings
 from fairlead.results.diagnostics.runs import Run, read_run
 from fairlead.results.diagnostics.user_metric import MetricRecord, summarise_metric
+from fairlead.results.diagnostics.voting import format_vote_command
 from fairlead.results.diagnostics.wording import format_change
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.ending.evidence_files import (
@@ -104,5 +105,7 @@ def point_commands_to(findings: Findings, stage: Path, home: Path) -> None:
     sections = findings.sections
     if sections.next == f"fairlead chat {system.quote(str(stage))}":
         sections.next = f"fairlead chat {system.quote(str(home))}"
+    if sections.next == format_vote_command(stage):
+        sections.next = format_vote_command(home)
     if sections.full_check == f"fairlead check {system.quote(str(stage))}":
         sections.full_check = f"fairlead check {system.quote(str(home))}"

@@ -136,7 +136,7 @@ class PythonInputs:
     is_provisional: bool = False
     """See `RunContext.is_provisional`."""
     num_compared: int = 0
-    """The number of stages, including this run, of which a pipeline keeps the one with the best responses."""
+    """The number of stages in the run's pipeline that are kept only if their responses are better."""
 
 
 def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:
