@@ -74,11 +74,8 @@ def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
 
     # The first line reaches from the given model to the delivered one, with the scores that have chosen that.
     sft, dpo = (RunDirectory(result.path / name).read_json("summary.json")["verdict"] for name in ("sft", "dpo"))
-    assert (result.verdict["before"], sft["after"], dpo["after"]) == (
-        sft["before"],
-        dpo["before"],
-        result.verdict["after"],
-    )
+    assert (result.verdict["before"], result.verdict["after"]) == (sft["before"], dpo["after"])
+    assert sft["after"] == dpo["before"]
     assert result.verdict["before"] < 0.4 and result.verdict["after"] > 0.8 and result.verdict["cause"] is None
     assert "align: improved" in Path("runs/align/report.html").read_text("utf-8")
     entry, *stages = list_runs(Path("runs").resolve())
