@@ -11,7 +11,7 @@ from tests.scripted import END, START, save_scripted_model
 
 import fairlead
 from fairlead.algorithms.settings.tuning import Rates
-from fairlead.errors import MemoryLimitError
+from fairlead.errors import MemoryLimitError, RunError
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.afterwards import chain, repair
@@ -95,6 +95,9 @@ def test_a_method_that_the_user_names_is_not_repaired_and_its_damaged_model_is_n
     result = fairlead.align(settings, model="chat", data="rows.jsonl", method="sft")
     require_users_model(result)
     assert fairlead.align(settings, model="chat", data="rows.jsonl", method="sft").verdict == result.verdict
+    assert "The saved model is the starting model." in (result.path / "model/README.md").read_text()
+    with pytest.raises(RunError, match="weights of its starting model"):
+        fairlead.check(result.path)
 
 
 @pytest.mark.slow

@@ -41,6 +41,14 @@ def test_a_report_has_the_decisions_and_opens_on_the_delivered_model(
     assert format_brief_summary(home).splitlines()[0].endswith(f"it delivers {source}")
 
 
+def test_a_report_shows_the_responses_of_every_stage_if_the_users_model_is_kept(tmp_path):
+    home = write_alignment(tmp_path / "align", "dpo", verdict={"result": "no measurable change"}, untrained=True)
+    (home / "response_check.json").unlink()
+    page = Page(build_report(home, tmp_path / "report.html"))
+    assert "sft Not delivered" in page.text and "dpo Not delivered Set aside." in page.text and "by dpo" in page.text
+    assert format_brief_summary(home).splitlines()[0].endswith("it delivers your own model, unchanged")
+
+
 def test_a_report_on_two_pipelines_begins_with_their_results(tmp_path):
     homes = [write_alignment(tmp_path / name, stage) for name, stage in (("one", "dpo"), ("two", "sft"))]
     page = Page(build_report(homes, tmp_path / "report.html"))

@@ -13,7 +13,7 @@ from fairlead.results.diagnostics import user_metric
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
 from fairlead.results.diagnostics.decision import GAINS, Grounds
 from fairlead.results.diagnostics.evidence import Findings
-from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
+from fairlead.results.diagnostics.outcome import Result, SavedModel, Verdict, read_verdict
 from fairlead.results.tracking import RunDirectory
 from fairlead.utils import messages, system
 
@@ -49,11 +49,14 @@ def keep_start(runs: Sequence[Path], harmful: Mapping[Path, Verdict], scratch: P
         else:
             notes.append(f"The responses of {run} are no better.")
     notes += filter(None, [verdict.cause, _suggest_data(closest, verdict)])
+    if verdict.salvage is not None:
+        notes.append(f"`{verdict.salvage}` searches for sound weights from earlier in that stage.")
 
     # The verdict on a stage that did no harm may suggest chatting with it.
     has_gain = verdict.result in GAINS
     next_command = f"fairlead chat {system.quote(origin)}" if has_gain else verdict.next
     sections = Verdict(None, next=next_command, warnings=verdict.warnings if closest in harmful else [])
+    sections.selection = SavedModel(step=0, scale=1.0, text="The saved model is the starting model.")
     findings = Findings(Grounds(Result.UNCHANGED), sections, notes=notes)
     chain = list(dict.fromkeys([runs[0], closest]))
     return Outcome(chain, findings, _score_start(runs[0]), model=scratch / "model", is_start=True)

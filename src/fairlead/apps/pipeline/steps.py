@@ -97,6 +97,7 @@ def _result(stage: PipelineStage) -> Resolved:
 
 
 def _report(stage: PipelineStage) -> Resolved:
+    from fairlead.results.diagnostics.runs import get_delivered_stage
     from fairlead.results.report import build_report
 
     settings = nest(stage.settings)
@@ -105,10 +106,10 @@ def _report(stage: PipelineStage) -> Resolved:
     def call() -> None:
         runs = list_subject_runs(stage)
         # The run whose model the pipeline hands over is shown with the pipeline's own verdict.
-        final = read_json(stage.home / "summary.json").get("model_stage")
-        if final and stage.home / final in runs:
-            runs.remove(stage.home / final)
-            runs.append(stage.home)
+        summary = read_json(stage.home / "summary.json")
+        if "model_stage" in summary and stage.home / summary["model_stage"] in runs:
+            delivered = get_delivered_stage(summary)
+            runs = [*(run for run in runs if delivered is None or run != stage.home / delivered), stage.home]
         write_report(runs=runs)
 
     return {"report": stage.subject, **settings}, call

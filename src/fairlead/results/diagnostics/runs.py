@@ -261,6 +261,11 @@ def _is_run(path: Path) -> bool:
     return (path / "manifest.json").is_file() or (path / "recipe.yaml").is_file()
 
 
+def get_delivered_stage(summary: Mapping[str, Any]) -> str | None:
+    """Return the stage whose model a pipeline has delivered. There is none if it has kept the user's model."""
+    return None if summary.get("untrained") else summary.get("model_stage")
+
+
 def _expand(path: Path) -> list[Run]:
     try:
         summary = _parse_object((path / "summary.json").read_text(encoding="utf-8")) or {}
@@ -269,7 +274,7 @@ def _expand(path: Path) -> list[Run]:
     if "model_stage" in summary:  # The pipeline is itself a run, and stands for the stage whose model it has.
         stages = as_mapping(summary.get("stages"))
         names = [name for name, stage in stages.items() if as_mapping(stage).get("status") != "omitted"]
-        others = [path / name for name in names if name != summary["model_stage"]]
+        others = [path / name for name in names if name != get_delivered_stage(summary)]
         return [read_run(run) for run in (*others, path) if _is_run(run)]
     if "models" in summary:
         children = (child for child in sorted(path.iterdir()) if child.is_dir())

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
 
-from fairlead.results.diagnostics.runs import as_mapping, as_text
+from fairlead.results.diagnostics.runs import as_mapping, as_text, get_delivered_stage
 from fairlead.results.report.run_files import read_json, read_recipe
 
 KEPT = "kept"
@@ -24,9 +24,8 @@ class StageOutcome:
 
 def describe_stages(home: Path, summary: Mapping[str, Any], names: Iterable[str]) -> dict[str, StageOutcome]:
     """Describe the named stages of the pipeline in ``home``, whose summary.json has the content ``summary``."""
-    delivered = summary.get("model_stage")
-    is_untrained = summary.get("untrained")
-    successors = _find_successors(home, delivered) if delivered and not is_untrained else {}
+    delivered = get_delivered_stage(summary)
+    successors = _find_successors(home, delivered) if delivered else {}
     omissions = read_json(home / ".omitted.json")
 
     def describe(name: str) -> StageOutcome:
@@ -36,10 +35,10 @@ def describe_stages(home: Path, summary: Mapping[str, Any], names: Iterable[str]
 
         # A stage is "kept" if it is better than its own start, which does not make its model the result.
         outcome, _, reason = (as_text(stored.get("decision")) or _read_decision(home / name)).partition(". ")
-        if not delivered:
+        if "model_stage" not in summary:
             model = ""
             outcome = "kept so far" if outcome == KEPT else outcome
-        elif name == delivered and not is_untrained:
+        elif name == delivered:
             model = "Delivered after a repair" if summary.get("repaired") else "Delivered"
             outcome = "set aside at first" if outcome == SET_ASIDE else outcome
         elif name in successors:

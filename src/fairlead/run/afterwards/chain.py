@@ -16,6 +16,7 @@ from fairlead.errors import FairleadError, Interrupted, ModelError, describe_err
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.results.diagnostics.damage import CheckRecord, Intent
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
+from fairlead.results.diagnostics.likeness import LIKENESS
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.runs import Row, Run, read_run
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate
@@ -96,7 +97,8 @@ def judge_against(
         # The limit is about the last run alone, and the other fields describe how its weights came about.
         history = {name: getattr(own, name) for name in ("selection", "scale", "learning", "actions", "salvage")}
         findings.sections = replace(findings.sections, limit=None, **history)
-        if rows and stage.feedback is not None and first_run != folder and (figures := findings.sections.figures):
+        figures = findings.sections.figures
+        if figures is not None and figures.metric == LIKENESS and rows and first_run != folder:
             findings.sections.figures = replace(figures, other_metrics=[])  # They may be relative to another start.
         return JudgedModel(run, candidate, findings, check, metric=record)
 

@@ -63,6 +63,11 @@ def check(
     """
     upgrade_evidence(Path(run))
     target = read_run(Path(run))
+    if target.summary.get("untrained"):
+        raise RunError(
+            f"{target.path} has the weights of its starting model, so there is nothing to compare",
+            hint=f"check one of its stages, as in `fairlead check {target.trained_in}`",
+        )
     values = read_settings(settings)
     eval_path = values.pop("data.eval_path", None)
     tests = read_tests(RunDirectory.open(target.path), values)

@@ -23,7 +23,7 @@ from fairlead.results.diagnostics import user_metric
 from fairlead.results.diagnostics.decision import Grounds
 from fairlead.results.diagnostics.evidence import Findings, derive_verdict
 from fairlead.results.diagnostics.outcome import Result, Verdict, Votes
-from fairlead.results.diagnostics.runs import Run, as_mapping, read_run
+from fairlead.results.diagnostics.runs import Run, as_mapping, get_delivered_stage, read_run
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_ballot, upgrade_metric_record
 from fairlead.utils import system
@@ -154,7 +154,8 @@ def publish_verdict(folder: Path) -> None:
     if directory.report.is_file():
         stages = as_mapping(run.summary.get("stages"))
         trained = [name for name, stage in stages.items() if stage["verb"] == "train" and stage["status"] != "omitted"]
-        others = [folder / name for name in trained if folder / name != run.trained_in and (folder / name).is_dir()]
+        delivered = get_delivered_stage(run.summary)
+        others = [folder / name for name in trained if name != delivered and (folder / name).is_dir()]
         build_report([*others, folder], directory.report, title=folder.name if stages else None)
 
 

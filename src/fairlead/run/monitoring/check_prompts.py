@@ -60,8 +60,9 @@ class CheckPrompts:
         """The verdict's greedy set begins with these."""
 
         self._compared = baseline.select_prompts(list_heldout_prompts(stage.feedback))[:limit] if stage.feedback else []
+        can_compare = len(self._compared) >= MIN_PROMPTS
         self.compared_batches = [
-            Batch("verdict", name, 0, len(self._compared)) for name in COMPARED_SETS if self._compared
+            Batch("verdict", name, 0, len(self._compared)) for name in COMPARED_SETS if can_compare
         ]
 
         candidates = self._list_candidates(limit)

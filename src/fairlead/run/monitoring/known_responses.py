@@ -49,10 +49,10 @@ def read_known(stage: RunContext, model: str | Path | None, side: Side = "model"
         run = RunDirectory(get_run_folder(Path(model)))
         try:
             known = run.read_json(FILE_NAME).get("known", {})
-            is_unedited = run.read_json("summary.json").get("model_fingerprint") == fingerprint_folder(run.model)
+            saved_as = run.read_json("summary.json").get("model_fingerprint")
         except RunError:
             return {}
-        return known if is_unedited else {}
+        return known if known and saved_as == fingerprint_folder(run.model) else {}  # The user may have edited it.
 
     stored = stage.ranks.broadcast(read)
     if stored.get("setup") != _describe_setup(stage):
