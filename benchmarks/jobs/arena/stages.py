@@ -2,7 +2,7 @@
 
     FAIRLEAD_DATA=FOLDER python -m benchmarks.jobs.arena.stages
 
-This scores the stored responses with the present code, and prints which stage that would choose. It trains nothing.
+This trains nothing. It scores the stored responses with the present code, next to each stage's true quality.
 """
 
 from __future__ import annotations
@@ -92,9 +92,8 @@ def format_replay(rows: Sequence[Row], data: Path) -> str:
             before, after = score_stage(stage, feedback)
             good = f"{stage['greedy']:.2f} / {stage['sampled']:.2f}"
             objective = "rose" if stage["has_objective_risen"] else "did not rise"
-            decision = "kept" if after > before else "set aside"
-            table.append((task, seed, stage["stage"], good, objective, f"{before:.2f} to {after:.2f}", decision))
-    return format_table(("task", "seed", "stage", "good", "objective", "likeness", "decision"), table)
+            table.append((task, seed, stage["stage"], good, objective, f"{before:.2f} to {after:.2f}"))
+    return format_table(("task", "seed", "stage", "good", "objective", "likeness"), table)
 
 
 if __name__ == "__main__":

@@ -47,6 +47,7 @@ class History:
         self.stage_weights = {}
         self.finished_models = set()
         self.votes = {}
+        self.exported = None
         save_model(Path("chat"))
         self.restore_data()
         self.edit_metric()
@@ -124,9 +125,16 @@ class History:
             resume(HOME / self.random.choice(["sft", "dpo"]), ["at=2"])
 
     def export(self):
-        if (HOME / "model").is_dir():
-            fairlead.merge(HOME, out="merged")
-            assert respond("merged") == respond(HOME)
+        if not (HOME / "model").is_dir():
+            return
+        if self.exported not in (None, hash_weights(HOME)):
+            with pytest.raises(FairleadError, match="a different merge"):
+                fairlead.merge(HOME, out="merged")
+            shutil.rmtree("merged")
+
+        fairlead.merge(HOME, out="merged")
+        self.exported = hash_weights(HOME)
+        assert respond("merged") == respond(HOME)
 
     def list_weights(self, folder):
         return {file_sha256(file) for file in folder.rglob("model.safetensors")}

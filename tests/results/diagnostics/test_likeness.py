@@ -4,9 +4,15 @@ from random import Random
 from statistics import fmean
 
 import pytest
+from tests.results.report.run_directories import write_run
 
 from fairlead.results.diagnostics.classifier import Exchange, score_responses
 from fairlead.results.diagnostics.likeness import Answer, score_likeness
+from fairlead.results.diagnostics.outcome import Figures, Result, Verdict
+from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.diagnostics.statistics import Estimate
+from fairlead.results.diagnostics.verdict import judge_likeness
+from fairlead.results.diagnostics.wording import format_headline
 
 LATIN = "abcdefghijklmnopqrstuvwxyz"
 CHINESE = "天地人山水火木金土日月星风云雨雪花草鸟鱼"
@@ -143,3 +149,24 @@ def test_a_long_response_is_not_good_just_because_a_greeting_lengthens_the_good_
 def test_empty_responses_can_be_scored():
     good, bad = PREFERENCES["an opening"]
     assert compare(draw_file(good, bad), write_answers(lambda _: ""))[0][1] == "poor"
+
+
+@pytest.mark.parametrize(
+    ("metric", "level", "after", "result"),
+    [
+        ("accuracy", "good", 0.8, Result.IMPROVED),
+        ("accuracy", "good", 0.51, Result.UNCHANGED),
+        ("accuracy", "good", 0.3, Result.WORSE),
+        ("accuracy", "unknown", 0.51, Result.UNCONFIRMED),
+        ("accuracy", "unknown", 0.3, Result.WORSE),
+        ("loss", "unknown", 0.51, Result.UNCHANGED),
+    ],
+)
+def test_a_rising_objective_is_never_called_an_improvement_by_itself(tmp_path, metric, level, after, result):
+    write_run(tmp_path / "run")
+    verdict = Verdict(Result.IMPROVED, figures=Figures(metric, 0.5, 0.9, Estimate(0.4, 0.3, 0.5, n=40), step=10))
+    pairs = [{"prompt_hash": index, "score_before": 0.5, "score_after": after} for index in range(40)]
+
+    judge_likeness(read_run(tmp_path / "run"), verdict, {"pairs": pairs, "level_after": level}, step=10)
+    assert verdict.result is result and verdict.figures.other_metrics[0].metric == metric
+    assert f"(likeness to the good responses 50% -> {after:.0%}, " in format_headline(verdict.as_dict())

@@ -193,9 +193,9 @@ def _combine_findings(runs: Sequence[Path], metric: user_metric.MetricRecord | N
     sections = findings.sections
     start, end = read_likeness(runs[0]), read_likeness(runs[-1])
     pairs = join_pairs(start["pairs"], end["pairs"]) if start and end else []
-    if pairs:
+    if end and pairs:
         sections.figures = None  # They are relative to the last run's own start.
-        judge_likeness(last, sections, pairs, last.summary["steps"])
+        judge_likeness(last, sections, {**end, "pairs": pairs}, last.summary["steps"])
         findings.grounds = replace(findings.grounds, objective=sections.result)
     elif metric is None:
         findings.notes.append(

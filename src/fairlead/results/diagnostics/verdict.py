@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import asdict, replace
 from itertools import compress, cycle, islice
 
@@ -38,7 +37,7 @@ from fairlead.results.diagnostics.heldout import (
     find_obstacle,
     has_verifier,
 )
-from fairlead.results.diagnostics.likeness import LIKENESS, MIN_LIKENESS_CHANGE
+from fairlead.results.diagnostics.likeness import LIKENESS, MIN_LIKENESS_CHANGE, Likeness
 from fairlead.results.diagnostics.outcome import (
     Coverage,
     Figures,
@@ -54,7 +53,7 @@ from fairlead.results.diagnostics.outcome import (
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.remedies import Fix, RunSettings, suggest_retry
 from fairlead.results.diagnostics.runs import Row, Run, as_list, as_text
-from fairlead.results.diagnostics.scored_pairs import ScoredPair, compare_pairs
+from fairlead.results.diagnostics.scored_pairs import compare_pairs
 from fairlead.results.diagnostics.selection import Check
 from fairlead.results.diagnostics.statistics import ALPHA, MIN_PROMPTS, estimate_change, find_direction
 from fairlead.results.diagnostics.voting import format_vote_command
@@ -79,7 +78,7 @@ def examine_model(
     _add_learning(run, sections, learning)
     is_underfitted = _is_underfitted(run, sections)
     if check is not None and "likeness" in check.record:
-        judge_likeness(run, sections, check.record["likeness"]["pairs"], check.record["step"])
+        judge_likeness(run, sections, check.record["likeness"], check.record["step"])
     if sections.result is Result.IMPROVED and (advice := explain_seen_prompts(run)):
         sections.result = Result.TOO_LITTLE  # A gain on prompts that were trained on is no evidence.
         sections.cause, sections.next = advice
@@ -109,19 +108,24 @@ def examine_model(
     return findings
 
 
-def judge_likeness(run: Run, verdict: Verdict, pairs: Sequence[ScoredPair], step: int) -> None:
+def judge_likeness(run: Run, verdict: Verdict, likeness: Likeness, step: int) -> None:
     """Put the likeness of the responses in the place of the objective, which becomes one of the other figures."""
     # The same prompts choose between the stages, and the best of several can be lucky.
-    comparison = compare_pairs(pairs, ALPHA / run.manifest.get("num_compared", 1))
+    comparison = compare_pairs(likeness["pairs"], ALPHA / run.manifest.get("num_compared", 1))
     comparison = replace(comparison, metric=LIKENESS, is_negligible=abs(comparison.change.mean) < MIN_LIKENESS_CHANGE)
     result = decide(comparison)
 
-    # If the objective has failed too, its own advice is the better explanation of responses that have not changed.
+    # Imitation lowers its loss even if the labels are random. The other objectives show that a preference was learned.
     has_learned = verdict.result is Result.IMPROVED
-    if has_learned and result is Result.UNCHANGED:
+    has_learned_preference = has_learned and verdict.figures is not None and verdict.figures.metric != "loss"
+    is_open = result in (Result.UNCHANGED, Result.TOO_LITTLE)
+    if is_open and has_learned_preference and likeness["level_after"] == "unknown":
+        result = Result.UNCONFIRMED
+        verdict.cause = "The training objective improved, but the wording of the file's responses cannot confirm that."
+    elif has_learned and result is Result.UNCHANGED:
         verdict.cause = "The training objective improved, but the responses are not measurably more like the good ones."
         verdict.next = format_vote_command(run.path)
-    elif has_learned or result in (Result.IMPROVED, Result.WORSE):
+    elif has_learned or not is_open:  # Otherwise, the failed objective is the better explanation.
         verdict.cause, verdict.next = diagnose(run, result, comparison)
     verdict.result = result
 
