@@ -195,8 +195,8 @@ def _combine_findings(runs: Sequence[Path], metric: user_metric.MetricRecord | N
     pairs = join_pairs(start["pairs"], end["pairs"]) if start and end else []
     if end and pairs:
         sections.figures = None  # They are relative to the last run's own start.
-        judge_likeness(last, sections, {**end, "pairs": pairs}, last.summary["steps"])
-        findings.grounds = replace(findings.grounds, objective=sections.result)
+        objective = judge_likeness(last, sections, {**end, "pairs": pairs}, last.summary["steps"])
+        findings.grounds = replace(findings.grounds, objective=objective)
     elif metric is None:
         findings.notes.append(
             f"Each stage was compared with the one before it ({_list_results(runs)}), and the figures are the last "

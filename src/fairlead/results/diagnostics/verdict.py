@@ -108,7 +108,7 @@ def examine_model(
     return findings
 
 
-def judge_likeness(run: Run, verdict: Verdict, likeness: Likeness, step: int) -> None:
+def judge_likeness(run: Run, verdict: Verdict, likeness: Likeness, step: int) -> Result:
     """Put the likeness of the responses in the place of the objective, which becomes one of the other figures."""
     # The same prompts choose between the stages, and the best of several can be lucky.
     comparison = compare_pairs(likeness["pairs"], ALPHA / run.manifest.get("num_compared", 1))
@@ -133,6 +133,7 @@ def judge_likeness(run: Run, verdict: Verdict, likeness: Likeness, step: int) ->
     if (own := verdict.figures) is not None:
         others = [MetricChange(own.metric, own.before, own.after, own.change), *own.other_metrics]
     verdict.figures = Figures(LIKENESS, comparison.before, comparison.after, comparison.change, step, others)
+    return result
 
 
 def _defies_length_rule(baseline: LengthBaseline, check: Check | None) -> bool:
