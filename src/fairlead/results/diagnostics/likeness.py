@@ -34,6 +34,7 @@ MAX_SHARE_OF_FLAWS = 0.05
 
 Level = Literal["unknown", "poor", "good", "flawless"]
 """How good a model's responses are, which decides whether a further stage runs."""
+LEVELS = get_args(Level)
 
 
 class Answer(NamedTuple):
@@ -68,7 +69,7 @@ def score_likeness(
         scores = (scores + wording) / 2
         for index, own in enumerate(np.split(wording * is_sound, len(models))):
             level = rate_scores(own, [each.exchange.prompt for each in models[index]])
-            levels[index] = min(level, best_level, key=get_args(Level).index)
+            levels[index] = level if LEVELS.index(level) < LEVELS.index(best_level) else best_level
 
     by_model = np.split((scores * is_sound).round(4), len(models))
     return [(own.tolist(), level) for own, level in zip(by_model, levels, strict=True)]
