@@ -212,15 +212,14 @@ def test_a_listener_gets_the_estimate_and_can_end_the_run_before_its_first_step(
 
 def test_a_large_file_is_offered_fewer_rows_for_all_stages(read_estimate):
     write_rows(Path("pairs.jsonl"), prefer_kind, 5000)
-    ((settings, minutes),) = re.findall(
-        r"^  (data.limit.*) \(about (.*) min\)$", read_estimate(fairlead.align), re.MULTILINE
-    )
+    offers = re.findall(r"^  (data.limit.*) \(about (.*) (min|h)\)$", read_estimate(fairlead.align), re.MULTILINE)
+    ((settings, offered, unit),) = offers
     assert settings == "data.limit=300 run.name=align-2"
 
-    limited = re.match(
-        r"estimated time: about (.*?) min", read_estimate(fairlead.align, system.split_command(settings))
-    )
-    assert float(limited[1]) == pytest.approx(float(minutes), rel=0.2)
+    estimate = read_estimate(fairlead.align, system.split_command(settings))
+    limited = re.match(r"estimated time: about (\S+) (min|h)", estimate)
+    minutes = {"min": 1, "h": 60}
+    assert float(limited[1]) * minutes[limited[2]] == pytest.approx(float(offered) * minutes[unit], rel=0.2)
 
 
 @pytest.mark.parametrize(("policy", "length"), [("chat", 100), ("runs/align/dpo", 5)])

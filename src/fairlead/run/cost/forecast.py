@@ -165,7 +165,7 @@ def _measure_data(stage: RunContext) -> DataSize:
         prompt_tokens / len(trees),
         response_tokens / num_responses,
         num_responses / len(trees),
-        num_compared=len(stage.feedback.heldout) if stage.feedback else 0,
+        is_compared=stage.feedback is not None,
     )
 
 
@@ -183,7 +183,7 @@ def _build_later_workload(stage: RunContext, own: DataSize, later: LaterStage) -
         num_rows, num_heldout = round(growth * own.num_rows), round(growth * own.num_heldout)
         data = DataSize(num_rows, num_heldout, own.prompt_tokens, own.response_tokens, 2 if record is Preference else 1)
 
-    data = replace(data, num_compared=own.num_compared)
+    data = replace(data, is_compared=own.is_compared)
     return Workload(later.name, Job(recipe), data, recipe).resize(data)
 
 

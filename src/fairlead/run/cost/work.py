@@ -37,8 +37,8 @@ class DataSize:
     response_tokens: float
     """The mean lengths of a prompt and of one response, which an online run samples."""
     responses_per_row: float = 1.0
-    num_compared: int = 0
-    """The held-out prompts whose responses are compared with the good ones of the file."""
+    is_compared: bool = False
+    """Whether the responses to all held-out prompts are compared with the good ones of the file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,8 @@ class _Estimate:
         if self._is_checked:  # The check of a long run reads more prompts, as far as its budget allows.
             affordable = min(BUDGET_SHARE * steps, self._time_check(train.check_prompts))
             check = max(CHECK_LOOKS * self._time_check(FIRST_LOOK), affordable)
-            check += self._time_own_responses(min(self._data.num_compared, train.check_prompts), num_samples=2)
+            if self._data.is_compared:
+                check += self._time_own_responses(min(self._data.num_heldout, train.check_prompts), num_samples=2)
         return Duration(self._num_steps, preparation + evaluation, steps, num_evaluations * evaluation, check)
 
     def _time_offline(self) -> tuple[float, float, float]:
