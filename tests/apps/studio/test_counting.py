@@ -1,4 +1,4 @@
-"""What the studio counts and keeps: blind choices, imported models, new prompts, exports and sessions."""
+"""Tests of how the studio counts and stores blind votes, imported models, new prompts, exports and sessions."""
 
 import random
 

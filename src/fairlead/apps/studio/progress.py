@@ -11,7 +11,7 @@ from fairlead.data.sources.labels import OTHER_CHOICES, SKIP, Action, Kind, Labe
 
 
 class Person:
-    """What one labeller has done in a task."""
+    """The progress of one labeller in a task."""
 
     def __init__(self) -> None:
         self.actions: dict[int, Action] = {}

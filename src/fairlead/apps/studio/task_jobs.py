@@ -153,7 +153,7 @@ def add_responses(workspace: Workspace, task: str, files: Sequence[str], models:
 def note_identical(
     workspace: Workspace, task: str, rows: Iterable[tuple[Any, Sequence[Answer], Sequence[str]]]
 ) -> None:
-    """Of these prompts with their responses and models, note those that nobody is shown. They count as ties."""
+    """Record the prompts that are not shown to any labeller, which count as ties."""
     noted = workspace.labels.read_note(task, "identical", [])
     noted += [
         [prompt, list(models)] for prompt, answers, models in rows if len({each["text"] for each in answers}) == 1

@@ -68,7 +68,7 @@ class Action(NamedTuple):
 
     @property
     def content(self) -> tuple[Any, ...]:
-        """What the person has said, regardless of when."""
+        """The values of the label, without its timestamp."""
         return self.item, self.kind, self.choice, self.edited, self.reason
 
 

@@ -23,7 +23,7 @@ class Token(NamedTuple):
     text: str
     """Bytes that are only a part of a character are escaped, as in the OpenAI API."""
     content: bytes
-    """What the token adds to the reply. An end token adds nothing."""
+    """The bytes that the token adds to the reply. They are empty for an end token."""
     logprob: float
 
 

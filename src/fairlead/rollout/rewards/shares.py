@@ -21,7 +21,7 @@ _NUMPY_TYPES: list[Any] = [
 ]
 _TIME_TYPES = (datetime.date, datetime.time, datetime.datetime, datetime.timedelta, datetime.timezone)
 _ALLOWED_TYPES: list[Any] = [Rollout, Prompt, Episode, Decimal, *_TIME_TYPES, *_NUMPY_TYPES]
-"""What another rank may send besides plain values and tensors. None of these can run code when it is loaded."""
+"""The types that a rank may send, in addition to plain values and tensors. Loading them cannot run code."""
 
 
 def score_across_ranks(

@@ -143,6 +143,7 @@ class DecodingStep:
         softcap: float | None = None,
         sinks: Tensor | None = None,
     ) -> Tensor:
+        """Return the attention output of one decoding step. Each subclass implements this with its own kernel."""
         raise NotImplementedError
 
 
