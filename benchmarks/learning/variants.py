@@ -94,6 +94,7 @@ UNITS = (
     "repetition_penalty",
     "unfinished_penalty",
     "formatting_penalty",
+    "stop_when_overoptimised",
 )
 
 QUESTIONS: dict[str, dict[str, Variant]] = {

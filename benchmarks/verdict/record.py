@@ -22,7 +22,15 @@ from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_prob
 from fairlead.config.schema import MAX_CHECK_PROMPTS
 from fairlead.results.diagnostics.damage import FIRST_LOOK, GREEDY, SCORED, CheckRecord
 from fairlead.results.diagnostics.defects import Measurement
-from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Purpose, check_candidate, select
+from fairlead.results.diagnostics.selection import (
+    SCALES,
+    START,
+    Candidate,
+    Purpose,
+    check_candidate,
+    list_alternatives,
+    select,
+)
 from fairlead.rollout.sampling.requests import Job
 from fairlead.run.loading.build import PythonInputs, assemble
 from fairlead.run.monitoring.candidates import Candidates
@@ -115,7 +123,7 @@ def record_run(task: str, name: str, data: Path) -> None:
     )
     for candidate in (START, last, *others):
         measure(candidate)
-    measure(select(evidence, last, earlier).candidate)
+    measure(select(evidence, last, list_alternatives(last, steps)).candidate)
     rows = [
         {
             **asdict(candidate),

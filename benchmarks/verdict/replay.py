@@ -19,7 +19,7 @@ from fairlead.results.diagnostics.decision import Grounds, decide_result
 from fairlead.results.diagnostics.defects import DESCRIPTIONS
 from fairlead.results.diagnostics.heldout import judge_rows
 from fairlead.results.diagnostics.outcome import Result
-from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, select
+from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, list_alternatives, select
 
 CORPUS = Path(__file__).parent / "corpus"
 
@@ -67,9 +67,10 @@ def replay_checkpoint(evidence: RecordedEvidence, candidate: Candidate) -> Row:
 
 def replay_selection(evidence: RecordedEvidence) -> Row | None:
     """Return the judge's comparison of the selected model with the last one, or None if it was not recorded."""
-    *earlier, last = map(Candidate, evidence.run["steps"])
+    steps = evidence.run["steps"]
+    last = Candidate(steps[-1])
     try:
-        selected = select(evidence, last, earlier).candidate
+        selected = select(evidence, last, list_alternatives(last, steps)).candidate
     except KeyError:
         return None
     if evidence.candidates[selected]["judge"] is None:

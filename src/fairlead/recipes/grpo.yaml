@@ -32,5 +32,6 @@ grpo:
   pace: auto
   generation_batch_size: auto
   max_new_tokens: 512
+  stop_when_overoptimised: auto
   num_eval_prompts: 128
   eval_samples: auto

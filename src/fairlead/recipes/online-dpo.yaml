@@ -35,6 +35,7 @@ online_dpo:
   pairs: max_min
   max_new_tokens: 128
   discard: []
+  stop_when_overoptimised: auto
   num_eval_prompts: 128
   eval_samples: auto
   reward_scaling: running

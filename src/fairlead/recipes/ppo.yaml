@@ -31,6 +31,7 @@ ppo:
   max_new_tokens: 128
   value_coef: 0.01  # With more, the gradient of a new value head dominates that of the policy.
   kl_coef: 0.05
+  stop_when_overoptimised: auto
   num_eval_prompts: 128
   eval_samples: auto
   reward_scaling: running

@@ -31,6 +31,7 @@ raft:
   num_samples: 8
   temperature: 1.0  # Imitating samples of a lower temperature sharpens the policy in every round.
   discard: []
+  stop_when_overoptimised: auto
   num_eval_prompts: 128
   eval_samples: auto
   early_stopping_rounds: null

@@ -31,6 +31,7 @@ reinforce:
   epochs: 1
   max_new_tokens: 128
   kl_coef: 0.05
+  stop_when_overoptimised: auto
   num_eval_prompts: 128
   eval_samples: auto
   reward_scaling: running

@@ -29,5 +29,6 @@ raft:
   num_samples: 8
   max_new_tokens: 128
   discard: []
+  stop_when_overoptimised: auto
   num_eval_prompts: 128
   eval_samples: auto

@@ -32,5 +32,6 @@ rft:
   end_percentile: 0.95
   max_new_tokens: 128
   discard: []
+  stop_when_overoptimised: auto
   num_eval_prompts: 128
   eval_samples: auto

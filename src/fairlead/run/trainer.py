@@ -184,7 +184,7 @@ class TrainingRun:
             summary = self._write_summary(status, stop_reason, judgement, earlier_seconds)
 
         if "salvage" not in summary["verdict"]:  # That command searches them.
-            self._candidates.remove()
+            self._candidates.remove(kept_step=summary["verdict"]["selection"]["step"])
         if self._stage.ranks.is_main_process:
             shutil.rmtree(self._directory.snapshots, ignore_errors=True)
         return summary

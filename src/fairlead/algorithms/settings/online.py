@@ -153,10 +153,11 @@ class SamplingSettings(GenerationSettings):
     Their mean scores must all be within the 95 % confidence interval (over prompts) of the round before them, and the
     newest must not be the highest.
     """
-    stop_when_overoptimised: bool = False
-    """Stop when an evaluation finds the reward over-optimised, and save the model from before that point.
+    stop_when_overoptimised: bool | Literal["auto"] = False
+    """Stop a run that has gone bad, and save its last sound weights. `auto` does so if it exploits a reward model.
 
-    Otherwise the run continues, and `fairlead salvage` can recover that model.
+    `auto` looks only for damage to the responses. `true` also stops when an evaluation finds any reward over-optimised.
+    Otherwise the run saves its last weights, and `fairlead salvage` can recover earlier ones.
     """
     num_eval_prompts: int = Field(default=64, ge=1)
     """Number of held-out prompts to sample responses for at each evaluation."""

@@ -17,9 +17,10 @@ from fairlead.errors import FairleadError, Interrupted, ModelError, TrainingErro
 from fairlead.results.diagnostics import damage, user_metric
 from fairlead.results.diagnostics.decision import Grounds
 from fairlead.results.diagnostics.evidence import Findings
+from fairlead.results.diagnostics.likeness import LIKENESS
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
 from fairlead.results.diagnostics.runs import read_run
-from fairlead.results.diagnostics.scored_pairs import join_pairs
+from fairlead.results.diagnostics.scored_pairs import compare_pairs, join_pairs
 from fairlead.results.diagnostics.verdict import judge_likeness
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.afterwards.revision import add_measurement, point_commands_to
@@ -39,7 +40,7 @@ CAVEATS = (Result.DAMAGED, Result.WORSE, Result.OVEROPTIMISED, Result.SPECIALISE
 def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
     """Hand over the best sound model of the stage's runs, or else the one that the first began with.
 
-    With ``repair``, a damaged model is trained against its own defects, and kept if that makes it sound.
+    With ``repair``, a weaker version of a damaged model's update may take its place.
     """
     runs = list_subject_runs(stage)
     scratch = stage.folder / ".comparison"
@@ -54,18 +55,36 @@ def publish_result(stage: PipelineStage, *, repair: bool = False) -> None:
 
 def _choose_model(runs: Sequence[Path], scratch: Path, *, repair: bool) -> Outcome:
     harmful = _list_harmful(runs)
-    for chain in list_chains(runs):
+    repaired: Outcome | None = None
+    for number, chain in enumerate(list_chains(runs)):
         run = chain[-1]
-        if run in harmful and not (repair and harmful[run].result is Result.DAMAGED):
+        may_repair = repair and repaired is None
+        if run in harmful and not (may_repair and harmful[run].result is Result.DAMAGED):
             continue
 
         # Each stage was compared only with the one before it, so small harms may have added up to a large one.
-        outcome = _judge_chain(chain, scratch, _join_metric(runs, chain), repair=repair)
-        if outcome.verdict.is_usable:
+        outcome = _judge_chain(chain, scratch / str(number), _join_metric(runs, chain), repair=may_repair)
+        if not outcome.verdict.is_usable:
+            harmful[run] = outcome.verdict
+            _record_damage(run, outcome.findings)
+        elif outcome.model is not None:
+            repaired = outcome  # It has lost some of its gain, so it must beat the next sound model again.
+        elif repaired is None or _get_score(outcome) >= _get_score(repaired):
             return _warn_of_later_runs(outcome, runs, harmful)
-        harmful[run] = outcome.verdict
-        _record_damage(run, outcome.findings)
+        else:
+            break
+
+    if repaired is not None:
+        return _warn_of_later_runs(repaired, runs, harmful)
     return keep_start(runs, harmful, scratch) or _combine(runs, runs)
+
+
+def _get_score(outcome: Outcome) -> float:
+    """Return the figure that stages are compared by: the user's metric, or else the likeness."""
+    if outcome.metric is not None and outcome.metric["pairs"]:
+        return compare_pairs(outcome.metric["pairs"]).after
+    figures = outcome.findings.sections.figures
+    return figures.after if figures is not None and figures.metric == LIKENESS else 0.0
 
 
 def _list_harmful(runs: Sequence[Path]) -> dict[Path, Verdict]:
@@ -152,7 +171,7 @@ def _judge_chain(
 
     origin = RunDirectory(runs[0]).read_recipe()["model"]["path"]
     shutil.rmtree(scratch, ignore_errors=True)
-    scratch.mkdir()
+    scratch.mkdir(parents=True)
     repaired_model = scratch / "model"
     try:
         if origin is None:
@@ -171,7 +190,7 @@ def _judge_chain(
     findings = judged.findings
     figures = findings.sections.figures
     findings.sections.full_check = own.sections.full_check
-    if judged.candidate.is_repaired:
+    if judged.candidate.scale < 1:
         return Outcome(runs, findings, judged.metric, judged.responses, model=repaired_model)
 
     if len(runs) > 1 and "likeness" not in (judged.responses or ()):

@@ -40,7 +40,7 @@ class Findings:
     notes: list[str] = field(default_factory=list[str])
     """Sentences that follow the cause whatever the result, such as what the model was compared with."""
     alternative: Advice | None = None
-    """Where `fairlead salvage` has saved a better model, or that it found none."""
+    """Why the run went back to earlier weights, or whether `fairlead salvage` has found better ones."""
 
     @classmethod
     def recover(cls, verdict: Verdict) -> Findings:

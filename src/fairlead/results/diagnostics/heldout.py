@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -187,14 +186,6 @@ def judge_rows(first: Row | None, last: Row | None) -> Result:
     if first is None or last is None or find_obstacle(first, last):
         return Result.TOO_LITTLE
     return decide(compare_rows(first, last))
-
-
-def take_half(row: Row | None, half: int) -> Row | None:
-    """Return the examples of every other prompt. Selection reads half 0, and the verdict confirms it on half 1."""
-    if row is None:
-        return None
-    is_kept = [prompt % 2 == half for prompt in row["prompts"]]
-    return {name: list(compress(row[name], is_kept)) if isinstance(row[name], list) else row[name] for name in row}
 
 
 def has_verifier(rows: Sequence[Row]) -> bool:

@@ -1,17 +1,16 @@
-"""Checks the last weights of a run, and searches for the better ones that `fairlead salvage` saves.
+"""Checks the last weights of a run, and goes back to the last sound ones if something is wrong with them.
 
-The last weights are judged first. Only if they fail is another candidate chosen, on prompts that are reserved for
-that choice, and it must then pass on the verdict's prompts too.
+A run against a reward model, `fairlead salvage` and the result of `align` all choose their weights in this way.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, Protocol
 
 from fairlead.results.diagnostics.damage import GREEDY, CheckRecord, Intent, ResponseAssessment, assess_responses
-from fairlead.results.diagnostics.heldout import judge_rows, take_half
+from fairlead.results.diagnostics.heldout import judge_rows
 from fairlead.results.diagnostics.judged import summarise_wins
 from fairlead.results.diagnostics.outcome import Judgement, Result
 from fairlead.results.diagnostics.runs import Row
@@ -20,7 +19,7 @@ SCALES = (0.75, 0.5, 0.25)
 """The shares of a damaged model's update that are tried if no earlier weights pass (Lin et al. 2024)."""
 
 Purpose = Literal["selection", "verdict"]
-Reason = Literal["", "damaged", "over-optimised", "past its peak", "judged worse"]
+Reason = Literal["", "damaged", "over-optimised", "worse"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +28,6 @@ class Candidate:
 
     step: int
     scale: float = 1.0
-    is_repaired: bool = False
-    """Whether they were then trained against their own defective responses."""
 
     def describe(self) -> str:
         weights = f"step {self.step}"
@@ -94,54 +91,56 @@ def check_candidate(
             num_looks[name] = 2 * num_looks.get(name, 1)
 
 
+def list_alternatives(last: Candidate, earlier_steps: Iterable[int] = ()) -> list[Candidate]:
+    """Return the way back from ``last``: the earlier steps, the latest first, and then ever weaker updates."""
+    steps = sorted({step for step in earlier_steps if 0 < step < last.step}, reverse=True)
+    scales = [scale for scale in SCALES if scale < last.scale]
+    return [*map(Candidate, steps), *(Candidate(last.step, scale) for scale in scales)]
+
+
 def select(
-    evidence: Evidence,
-    last: Candidate,
-    earlier: Sequence[Candidate],
-    *,
-    peaks: Sequence[Candidate] = (),
-    before_overoptimisation: Candidate | None = None,
-    weaker: Sequence[Candidate] | None = None,
+    evidence: Evidence, last: Candidate, alternatives: Sequence[Candidate], overoptimised_after: int | None = None
 ) -> Selection:
-    """Return the first alternative that passes, or else the last weights.
+    """Return the last weights, unless something is wrong with them and one of the ``alternatives`` is sound.
+
+    An alternative is tried on prompts that are reserved for this choice, and must then pass on the verdict's too.
 
     Args:
-        earlier: the trained candidates before ``last``, in the order of their steps.
-        peaks: those of them whose reward may be higher than that of ``last``.
-        before_overoptimisation: the candidate to return to according to the run's logs, if there is one.
-        weaker: the shares of the last update that may be tried. The default is all of `SCALES`.
+        overoptimised_after: the step after which the run's logs show over-optimisation, if they do.
     """
     check = check_candidate(evidence, last, "verdict")
     checks = {last: check}
 
-    reason: Reason = ""
-    alternatives: list[Candidate] = []
-    if before_overoptimisation is not None:
+    reason: Reason
+    if overoptimised_after is not None:
         reason = "over-optimised"
-        alternatives = [each for each in reversed(earlier) if each.step <= before_overoptimisation.step]
-    if check is not None and (check.assessment.damage or check.judged_result is Result.WORSE):
-        reason = reason or ("damaged" if check.assessment.damage else "judged worse")
-        alternatives = alternatives or list(reversed(earlier))
-        alternatives += [Candidate(last.step, scale) for scale in SCALES] if weaker is None else weaker
-    if not reason:
-        alternatives = _find_better(evidence, last, earlier, peaks)
+        alternatives = [each for each in alternatives if each.step <= overoptimised_after]
+    elif check is not None and check.assessment.damage:
+        reason = "damaged"
+    elif Result.WORSE in (_judge_objective(evidence, last), check and check.judged_result):
+        reason = "worse"
+    else:
+        return Selection(last, "", checks)
 
     for candidate in alternatives:
         # The everyday requests come first, because they are short and need no scoring.
         if not _is_clean(check_candidate(evidence, candidate, "selection", skipped=[GREEDY])):
             continue
 
-        # The start is a candidate too, and is preferable to weights that gain nothing over it.
-        if judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) in (Result.WORSE, Result.UNCHANGED):
+        # The starting model is preferable to weights that gain nothing over it.
+        if _judge_objective(evidence, candidate) in (Result.WORSE, Result.UNCHANGED):
             continue
 
         if not _is_clean(check_candidate(evidence, candidate, "selection")):
             continue
         checks[candidate] = check_candidate(evidence, candidate, "verdict")
-        is_last_ruled_out = reason in ("damaged", "over-optimised")
-        if _is_clean(checks[candidate]) and (is_last_ruled_out or _satisfies_judge(checks[candidate], check)):
-            return Selection(candidate, reason or "past its peak", checks)
+        if _is_clean(checks[candidate]):
+            return Selection(candidate, reason, checks)
     return Selection(last, reason, checks)
+
+
+def _judge_objective(evidence: Evidence, candidate: Candidate) -> Result:
+    return judge_rows(evidence.evaluate(START), evidence.evaluate(candidate))
 
 
 def _is_clean(check: Check | None) -> bool:
@@ -149,25 +148,3 @@ def _is_clean(check: Check | None) -> bool:
     if check is None:
         return True
     return not check.assessment.select("damage", "unconfirmed") and check.judged_result is not Result.WORSE
-
-
-def _satisfies_judge(alternative: Check | None, last: Check | None) -> bool:
-    """If a judge has read the last weights, an alternative must beat both them and the start in its eyes."""
-    if last is None or last.judgement is None:
-        return True
-    if alternative is None or alternative.judgement is None:
-        return False
-    return alternative.judgement.lc_win_rate.mean > max(0.5, last.judgement.lc_win_rate.mean)
-
-
-def _find_better(
-    evidence: Evidence, last: Candidate, earlier: Sequence[Candidate], peaks: Sequence[Candidate]
-) -> list[Candidate]:
-    """Return the candidates that beat the last weights on half of the held-out prompts. The verdict gets the rest."""
-    reference = last
-    if judge_rows(evidence.evaluate(START), evidence.evaluate(last)) == Result.WORSE:
-        reference = START
-        peaks = [*peaks, *(each for each in reversed(earlier) if each not in peaks)]
-
-    to_beat = take_half(evidence.evaluate(reference), 0)
-    return [each for each in peaks if judge_rows(to_beat, take_half(evidence.evaluate(each), 0)) == Result.IMPROVED]

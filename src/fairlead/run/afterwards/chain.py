@@ -15,16 +15,16 @@ from fairlead.config import Recipe
 from fairlead.errors import FairleadError, Interrupted, ModelError, describe_error
 from fairlead.models.loading.folders import find_base_origin
 from fairlead.results.diagnostics.damage import CheckRecord, Intent
+from fairlead.results.diagnostics.decision import GAINS
 from fairlead.results.diagnostics.heldout import has_verifier, judge_rows
 from fairlead.results.diagnostics.likeness import LIKENESS
-from fairlead.results.diagnostics.outcome import Result
+from fairlead.results.diagnostics.outcome import Result, SavedModel
 from fairlead.results.diagnostics.runs import Row, Run, read_run
-from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate
+from fairlead.results.diagnostics.selection import START, Candidate, Purpose, check_candidate, list_alternatives, select
 from fairlead.results.diagnostics.user_metric import MetricRecord
 from fairlead.results.diagnostics.verdict import examine_model
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.results import identify_model
-from fairlead.run.afterwards.repair import NUM_STEPS, collect_pairs, train_on_pairs
 from fairlead.run.ending.evidence_files import load_findings
 from fairlead.run.ending.metric import HeldoutMetric
 from fairlead.run.ending.save import JudgedModel, save_weights
@@ -63,8 +63,8 @@ def judge_against(
         is_edited: whether the files of the saved model were changed, so that its own tokenizer and template count.
         is_full: whether to check the responses to all prompts.
         first_run: a run that started from ``origin``, and may have the responses of that model already.
-        repaired_model: where to save a repaired model, if the run's is damaged and a repair makes it sound. The result
-            is then about that one.
+        repaired_model: where to save a weaker version of the update from ``origin``, if the run's model is damaged and
+            that version is sound. The result is then about that one.
     """
     run = read_run(folder)
     stored = RunDirectory(folder).read_recipe()
@@ -85,7 +85,7 @@ def judge_against(
 
     def judge(candidate: Candidate) -> JudgedModel:
         record = None
-        if recipe.train.metric is not None and ("metric" in tests or candidate.is_repaired):
+        if recipe.train.metric is not None and ("metric" in tests or candidate != final):
             inputs = follow_manifest(PythonInputs(), run.manifest)
             record = HeldoutMetric(stage, inputs, evidence.use).compare(candidate)
 
@@ -160,33 +160,23 @@ def _repair(
     judge: Callable[[Candidate], JudgedModel],
     target: Path,
 ) -> JudgedModel:
-    """Return the repaired model and save it, if it is sound and still better than the start. Otherwise ``damaged``."""
-    if evidence.check is None or damaged.check is None:
-        return damaged
-
-    candidate = replace(damaged.candidate, is_repaired=True)
-    damage = damaged.check.assessment.damage
-    with evidence.use(damaged.candidate), stage.progress("repairing the damage"):
-        pairs = collect_pairs(stage, evidence.check, damage)
-        if not pairs:
-            return damaged
-        train_on_pairs(stage, pairs)
-        _store_weights(stage, candidate)
-
-    evidence.forget_evaluations()  # The run's own rows were measured on other weights.
-    repaired = judge(candidate)
-    training = f"{NUM_STEPS} steps of DPO against {len(pairs)} of its own defective responses"
-    has_gain = repaired.verdict.result in (Result.IMPROVED, Result.SPECIALISED, Result.UNCONFIRMED)
-    if not has_gain:
-        warning = f"A repair with {training} gave the verdict: {repaired.verdict.title}."
-        damaged.findings.sections.warnings.append(warning)
+    """Return and save the largest share of the update that is sound and has a gain. Otherwise return ``damaged``."""
+    evidence.forget_evaluations()  # The run's own rows may compare it with another start.
+    candidate = select(evidence, damaged.candidate, list_alternatives(damaged.candidate)).candidate
+    repaired = None if candidate == damaged.candidate else judge(candidate)
+    if repaired is None or repaired.verdict.result not in (*GAINS, Result.UNCONFIRMED):
+        damaged.findings.sections.warnings.append("No weaker version of the update was both sound and better.")
         return damaged
 
     with evidence.use(candidate):
         save_weights(stage, target)
-    action = f"The model was repaired with {training}."
+
+    assert damaged.findings.damage is not None
+    action = f"The model has {candidate.scale:.0%} of the trained update, because the whole update damaged it."
     sections = repaired.findings.sections
-    sections.actions = [*(sections.actions or ()), f"{damage[0].describe()} {action}"]
+    sections.scale = candidate.scale
+    sections.selection = SavedModel(candidate.step, candidate.scale, action)
+    sections.actions = [*(sections.actions or ()), f"With the whole update: {damaged.findings.damage[0]}"]
     repaired.findings.notes.append(action)
     return repaired
 
@@ -221,7 +211,7 @@ def _load(recipe: Recipe, path: str, manifest: Mapping[str, Any], scratch: Path)
 
 
 def _locate_weights(stage: RunContext, candidate: Candidate) -> Path:
-    return stage.folder / ("weights-repaired" if candidate.is_repaired else f"weights-{candidate.step}")
+    return stage.folder / f"weights-{candidate.step}"
 
 
 def _store_weights(stage: RunContext, candidate: Candidate) -> None:
@@ -233,6 +223,8 @@ def _store_weights(stage: RunContext, candidate: Candidate) -> None:
 @contextmanager
 def _use_weights(stage: RunContext, candidate: Candidate) -> Iterator[None]:
     load_weights(_locate_weights(stage, candidate), stage.models.trainable)
+    if candidate.scale < 1:
+        load_weights(_locate_weights(stage, START), stage.models.trainable, share=1 - candidate.scale)
     stage.position.clock.step = candidate.step  # At step 0, an evaluation takes the policy for the reference.
     yield
 

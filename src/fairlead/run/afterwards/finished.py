@@ -108,7 +108,7 @@ class FinishedRun:
 
         saved = SavedWeights(self.saved, is_requested=self.saved.step != self.summary["steps"])
         overoptimisation = get_overoptimisation(monitor)
-        decision = compare_weights(stage, saved, alternatives, evidence, overoptimisation, is_checked=bool(check))
+        decision = compare_weights(saved, alternatives, evidence, overoptimisation, is_checked=bool(check))
         selected = decision.selection.candidate
         if metric is not None and selected not in records:
             records[selected] = metric.compare(selected)
@@ -221,9 +221,9 @@ def _load(
 
 
 def _require_saved_weights(run: FinishedRun) -> None:
-    """The weights in `model/` are loaded from their checkpoint, which need not be the last one."""
+    """The weights in `model/` are loaded from those of their step, which need not be the last one."""
     step = run.saved.step
-    if step > 0 and not run.candidates.has_checkpoint(step):
+    if step > 0 and step not in run.candidates.list_steps() and not run.candidates.has_checkpoint(step):
         folder = run.stage.folder
         raise RunError(
             f"the model of {folder} is that of step {step}, which no longer has an intact checkpoint",

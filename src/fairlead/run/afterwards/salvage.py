@@ -1,4 +1,4 @@
-"""Searches the kept checkpoints and weaker updates of a finished run for a model that is better than its start."""
+"""Goes back to the last sound weights of a finished run, and saves them next to its own model."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import torch
 
 from fairlead.results.diagnostics.outcome import SavedModel, read_verdict
 from fairlead.results.diagnostics.runs import read_run
+from fairlead.results.diagnostics.selection import list_alternatives
 from fairlead.results.tracking import RunDirectory
 from fairlead.rollout.rewards.settings import RewardLike
 from fairlead.run.afterwards.finished import FinishedRun, open_finished, read_tests
 from fairlead.run.arguments import AgentFunction, EnvironmentFactory, read_settings
 from fairlead.run.ending.save import JudgedModel, save_as_run
-from fairlead.run.ending.selector import list_earlier, list_weaker
 from fairlead.run.monitoring.response_check import ResponseCheck, can_check_responses
 from fairlead.training.checkpoint import list_kept_steps
 
@@ -62,7 +62,7 @@ def salvage(
         judged, is_found = _select_and_save(finished)
         finished.add_measurement(judged)
         if is_found:
-            finished.candidates.remove()
+            finished.candidates.remove(kept_step=finished.saved.step)
     return directory.best if is_found else None
 
 
@@ -79,8 +79,8 @@ def _select_and_save(run: FinishedRun) -> tuple[JudgedModel, bool]:
         check = ResponseCheck(stage, run.candidates.use, is_full=is_full)
 
     checkpoint_steps = stage.ranks.broadcast(lambda: list_kept_steps(directory.checkpoints))
-    alternatives = [*list_earlier(run.saved, run.candidates, checkpoint_steps), *list_weaker(run.saved)]
-    selected, verdicts = run.compare(alternatives, check)
+    steps = [*run.candidates.list_steps(), *filter(run.candidates.has_checkpoint, checkpoint_steps)]
+    selected, verdicts = run.compare(list_alternatives(run.saved, steps), check)
     if selected == run.saved:
         return verdicts.judge_saved(best=None), False
 

@@ -14,7 +14,7 @@ from fairlead.results.tracking import RunDirectory
 from fairlead.run.ending.judging import VerdictWriter
 from fairlead.run.ending.metric import HeldoutMetric
 from fairlead.run.ending.save import save_judgement, write_model
-from fairlead.run.ending.selector import Decision, ModelSelector, SavedWeights, compare_weights
+from fairlead.run.ending.selector import Decision, ModelSelector, SavedWeights, compare_weights, go_back
 from fairlead.run.inputs.command import describe_follow_up
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.run.loop.evaluation import Evaluate
@@ -88,6 +88,11 @@ class Ending:
             self._warnings.append(f"train.judge failed, so some or all content was not checked: {judge.failure}")
 
         with stop_signals(self._checkpointer, messages.log):
+            if decision.damaged is not None:
+                saved = decision.saved
+                self._save_weights(saved.candidate)
+                self._selector.record_return(saved.candidate, decision.damaged)
+
             model = VerdictWriter(self._directory, evidence, decision, self._records).judge_saved(best=None)
             sections = model.findings.sections
             sections.warnings += self._warnings
@@ -123,6 +128,7 @@ class Ending:
 
         ranks = stage.ranks
         is_checked = self._check is not None
+        decision = None
         try:
             if is_checked and "SIGINT" in ranks.gather(self._checkpointer.stop_reason):
                 if is_in_pipeline():
@@ -130,20 +136,32 @@ class Ending:
                 self._warn_of_skipped_check("the check was interrupted")
                 return None
             self._apply_metric(saved.candidate)
-            return compare_weights(stage, saved, (), evidence, self._selector.overoptimisation, is_checked=is_checked)
+            decision = compare_weights(saved, (), evidence, self._selector.overoptimisation, is_checked=is_checked)
+            check = decision.selection.checks[saved.candidate]
+            if check is None or not check.assessment.damage or not self._selector.keeps_sound_weights:
+                return decision
+
+            sound = go_back(decision, self._candidates, evidence)
+            self._apply_metric(sound.saved.candidate)
+            return sound
         except (KeyboardInterrupt, Interrupted):
             # The other ranks may have been stopped at any other collective, and later stages need the check's result.
             if ranks.size > 1 or is_in_pipeline():
                 hint = "run the same command to repeat the check"
                 raise Interrupted(f"interrupted; the unchecked model is in {self._directory.model}", hint) from None
-            self._warn_of_skipped_check("the check was interrupted")
+            failure = "the check was interrupted"
         except Exception as error:  # Sampling and scoring raise one rank's error on all of them.
-            self._warn_of_skipped_check(describe_error(error))
+            failure = describe_error(error)
+
+        if decision is None:
+            self._warn_of_skipped_check(failure)
+        else:  # The damage that has been found still decides the verdict.
+            self._warnings.append(f"The run could not go back to sound weights: {failure}")
 
         # The check may have been stopped while it swapped weights.
         self._checkpointer.save_once(stage.step())
         self._candidates.load(Candidate(stage.step()))
-        return None
+        return decision
 
     def _apply_metric(self, candidate: Candidate) -> None:
         """A metric that fails on the trained model's responses must not cost the check for damage."""

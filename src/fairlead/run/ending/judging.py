@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from fairlead.results.diagnostics.heldout import take_half
 from fairlead.results.diagnostics.learning import read_learning
 from fairlead.results.diagnostics.outcome import KeptModel, Result, SavedModel
 from fairlead.results.diagnostics.runs import read_run
@@ -44,12 +43,10 @@ class VerdictWriter:
         selection = self._decision.selection
         saved = self._decision.saved
 
-        # Weights that were chosen for their held-out score look better on those examples than they are.
         before = evidence.get_row(START)
         after = evidence.get_row(candidate)
-        if selection.reason == "past its peak" and candidate == selection.candidate:
-            before = take_half(before, half=1)  # The selection has read half 0 of the prompts.
-            after = take_half(after, half=1)
+
+        # Weights that were chosen for their held-out score look better on those examples than they are.
         num_tried = 1
         if saved.is_requested and candidate.step == saved.candidate.step:
             num_tried = max(1, len(evidence.rows) - 1)
@@ -81,6 +78,9 @@ class VerdictWriter:
         if best is not None:
             findings.sections.kept = KeptModel(best.candidate.step, best.candidate.scale, best.verdict.result)
 
+        if decision.damaged is not None:
+            self._explain_return(model, decision.damaged)
+            return model
         if self._explain_overoptimisation(model, best):
             return model
         if best is not None:
@@ -95,6 +95,21 @@ class VerdictWriter:
         elif decision.overruled is not None:
             findings.sections.warnings.append(decision.overruled.evidence)
         return model
+
+    def _explain_return(self, saved: JudgedModel, damaged: Candidate) -> None:
+        """Say in the verdict what was wrong with the weights that the run has given up."""
+        advice = self.judge(damaged, self._directory.path).findings.damage
+        assert advice is not None
+        damage, retry = advice
+
+        findings = saved.findings
+        if saved.candidate == START:
+            outcome = "No earlier weights were both sound and better, so the saved model is the starting model."
+            findings.sections.cause = None  # The advice on the objective is meant for a trained model.
+        else:
+            outcome = f"The run went back to {saved.candidate.describe()}."
+            retry = ""
+        findings.alternative = (f"Training damaged the model by step {damaged.step}. {damage} {outcome}", retry)
 
     def _explain_overoptimisation(self, saved: JudgedModel, best: JudgedModel | None) -> bool:
         """Say in the verdict where the model from before an over-optimisation is. Return whether that applies."""

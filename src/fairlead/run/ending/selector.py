@@ -1,19 +1,17 @@
-"""Decides which weights a run saves as `model/`, and compares them with others for `fairlead salvage`."""
+"""Decides which weights a run saves as `model/`, and compares them with others if they are not sound."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
-from statistics import fmean
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.results.diagnostics.overoptimisation import Assessment
-from fairlead.results.diagnostics.runs import Run, read_run
-from fairlead.results.diagnostics.selection import SCALES, START, Candidate, Evidence, Selection, select
+from fairlead.results.diagnostics.selection import START, Candidate, Evidence, Selection, list_alternatives, select
 from fairlead.run.interventions.applied import Interventions
 from fairlead.run.interventions.base import Action
 from fairlead.run.interventions.evidence import CheckpointEvidence
+from fairlead.run.interventions.stop_when_overoptimised import StopWhenOveroptimised
 from fairlead.run.monitoring.candidates import Candidates
 from fairlead.run.monitoring.overoptimisation import OveroptimisationMonitor
 from fairlead.training.early_stopping import BestStep
@@ -40,6 +38,8 @@ class Decision:
     """That evidence, if it was set aside in favour of the check. The verdict still warns of it."""
     has_searched: bool = False
     """Whether other weights could have been selected."""
+    damaged: Candidate | None = None
+    """The weights that the run has given up for the saved ones."""
 
 
 class ModelSelector:
@@ -88,26 +88,21 @@ class ModelSelector:
             self._interventions.record(name, Action(f"saved the weights of step {step}", reason, is_announced=True))
         return SavedWeights(Candidate(step), is_requested=True)
 
+    @property
+    def keeps_sound_weights(self) -> bool:
+        return StopWhenOveroptimised.name in self._interventions
+
+    def record_return(self, sound: Candidate, damaged: Candidate) -> None:
+        reason = f"the responses of {damaged.describe()} are damaged"
+        action = Action(f"saved the weights of {sound.describe()}", reason, is_announced=True)
+        self._interventions.record(StopWhenOveroptimised.name, action)
+
 
 def get_overoptimisation(monitor: OveroptimisationMonitor) -> Assessment | None:
     return monitor.assessment if monitor.is_overoptimised else None
 
 
-def list_earlier(last: Candidate, candidates: Candidates, checkpoint_steps: Sequence[int]) -> list[Candidate]:
-    """Return the kept weights before ``last``, and those of the given checkpoints that are intact."""
-    steps = {step for step in candidates.list_steps() if step < last.step}
-    for step in checkpoint_steps:
-        if 0 < step < last.step and candidates.has_checkpoint(step):
-            steps.add(step)
-    return [Candidate(step) for step in sorted(steps)]
-
-
-def list_weaker(last: Candidate) -> list[Candidate]:
-    return [Candidate(last.step, scale) for scale in SCALES]
-
-
 def compare_weights(
-    stage: RunContext,
     saved: SavedWeights,
     alternatives: Sequence[Candidate],
     evidence: Evidence,
@@ -120,10 +115,6 @@ def compare_weights(
     for candidate in (START, weights):  # This repeats an evaluation only if it is outdated.
         evidence.evaluate(candidate)
 
-    earlier = [each for each in alternatives if each.scale == 1]
-    weaker = [each for each in alternatives if each.scale < 1]
-    peaks = stage.ranks.broadcast(lambda: find_peaks(read_run(stage.folder), [*earlier, weights]))
-
     # Lower diversity or fluency only hints at damage. If the responses are checked, the check decides instead.
     overruled = None
     if overoptimisation is not None and overoptimisation.is_indirect and is_checked:
@@ -132,32 +123,18 @@ def compare_weights(
             overruled = overoptimisation
             overoptimisation = None
 
-    before = None
+    overoptimised_after = None
     if overoptimisation is not None and overoptimisation.best_step < weights.step:
-        before = Candidate(overoptimisation.best_step)
-    selection = select(
-        evidence, weights, earlier, peaks=list(map(Candidate, peaks)), before_overoptimisation=before, weaker=weaker
-    )
+        overoptimised_after = overoptimisation.best_step
+    selection = select(evidence, weights, alternatives, overoptimised_after)
     return Decision(saved, selection, overoptimisation, overruled, has_searched=bool(alternatives))
 
 
-def find_peaks(run: Run, candidates: list[Candidate]) -> list[int]:
-    """Return the steps at which the logged reward was higher than at the last candidate, the highest first.
+def go_back(decision: Decision, candidates: Candidates, evidence: Evidence) -> Decision:
+    """Give up damaged weights for the last sound ones, which may be those of the starting model."""
+    damaged = decision.saved.candidate
+    selection = select(evidence, damaged, list_alternatives(damaged, candidates.list_steps()))
+    sound = START if selection.candidate == damaged else selection.candidate
 
-    Only they are worth comparing with it. A step without an evaluation is judged by the rounds that led up to it.
-    """
-    steps = [each.step for each in candidates]
-    heldout_scores = {int(step): score for step, score in run.points("eval/score")}
-    training_scores: dict[int, float] = {}
-    logged = run.points("objective/scores")
-    for previous, step in pairwise([0, *steps]):
-        scores_since_previous = [score for at, score in logged if previous < at <= step]
-        if scores_since_previous:
-            training_scores[step] = fmean(scores_since_previous)
-
-    last = steps[-1]
-    leads: dict[int, float] = {}
-    for scores in (training_scores, heldout_scores):  # A held-out lead replaces one from training.
-        if last in scores:
-            leads |= {step: scores[step] - scores[last] for step in steps if step in scores}
-    return sorted((step for step, lead in leads.items() if lead > 0), key=lambda step: -leads[step])
+    saved = SavedWeights(sound, is_requested=True)
+    return Decision(saved, Selection(sound, "", selection.checks), overoptimisation=None, damaged=damaged)

@@ -117,7 +117,7 @@ CATALOG: dict[str, Entry] = {
         "ends when the best metric has stopped improving",
         _require(lambda job: job.recipe.train.early_stopping_patience, "train.early_stopping_patience"),
     ),
-    "stop_when_overoptimised": Entry("length", "ends and goes back if the reward is over-optimised", _ONLINE),
+    "stop_when_overoptimised": Entry("length", "ends and saves its last sound weights if it goes bad", _ONLINE),
     "save_best": Entry("weights", "saves the checkpoint with the best metric", lambda _: None),
 }
 
@@ -139,7 +139,13 @@ def _list_defaults(job: Job) -> set[str]:
     # A penalty acts on the whole response, so it could oppose any part of the reward that is not a reward model.
     if job.has_only_reward_models:
         names |= {"repetition_penalty", "off_topic_penalty", "unfinished_penalty", "formatting_penalty"}
+        if _get_stop_setting(recipe) == "auto":
+            names.add("stop_when_overoptimised")
     return names
+
+
+def _get_stop_setting(recipe: Recipe) -> bool | str:
+    return getattr(recipe.settings, "stop_when_overoptimised", False)
 
 
 def _list_requested(recipe: Recipe) -> set[str]:
@@ -147,7 +153,7 @@ def _list_requested(recipe: Recipe) -> set[str]:
     switches = {
         "retention": recipe.train.retention,
         "early_stopping": recipe.train.early_stopping_patience is not None,
-        "stop_when_overoptimised": getattr(recipe.settings, "stop_when_overoptimised", False),
+        "stop_when_overoptimised": _get_stop_setting(recipe) is True,
         "save_best": recipe.train.save_best,
     }
     return {name for name, is_on in switches.items() if is_on}

@@ -35,6 +35,10 @@ def count_parts(recipe: Recipe) -> int:
     return NUM_PARTS if recipe.train.select_model else 1
 
 
+def list_part_starts(num_steps: int, num_parts: int = NUM_PARTS) -> set[int]:
+    return {part * num_steps // num_parts for part in range(num_parts)}
+
+
 def has_compact_checkpoints(stage: RunContext) -> bool:
     chosen = stage.recipe.train.compact_checkpoints
     if chosen is None:
@@ -50,8 +54,7 @@ class Candidates:
         self._checkpointer = checkpointer
         self._folder = RunDirectory(stage.folder).candidates
         self._start = stage.folder / ".writing-start"  # The prefix marks it as a leftover after a crash.
-        num_parts = count_parts(stage.recipe)
-        self._kept_steps = {part * num_steps // num_parts for part in range(num_parts)}
+        self._kept_steps = list_part_starts(num_steps, count_parts(stage.recipe))
         self._is_keeping = False
 
     def save_start(self) -> None:
@@ -185,9 +188,16 @@ class Candidates:
             if stage.ranks.is_main_process:
                 shutil.rmtree(present, ignore_errors=True)
 
-    def remove(self) -> None:
-        if self._stage.ranks.is_main_process:
+    def remove(self, kept_step: int | None = None) -> None:
+        """``kept_step`` is that of the saved model, whose weights `fairlead check` loads."""
+        if not self._stage.ranks.is_main_process:
+            return
+        if kept_step is None or not self._locate(kept_step).is_dir():
             shutil.rmtree(self._folder, ignore_errors=True)
+            return
+        for folder in list_checkpoints(self._folder):
+            if folder != self._locate(kept_step):
+                shutil.rmtree(folder, ignore_errors=True)
 
     def close(self) -> None:
         if self._stage.ranks.is_main_process:

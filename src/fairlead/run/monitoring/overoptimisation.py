@@ -27,7 +27,7 @@ class OveroptimisationMonitor:
         self._report = report
         settings = stage.settings if isinstance(stage.settings, SamplingSettings) and stage.is_evaluated else None
         self._is_active = settings is not None
-        self._stops = settings is not None and settings.stop_when_overoptimised
+        self._stops = settings is not None and settings.stop_when_overoptimised is True
         self.assessment: Assessment | None = None
 
     @property
@@ -38,10 +38,6 @@ class OveroptimisationMonitor:
     @property
     def is_overoptimised(self) -> bool:
         return self.assessment is not None and self.assessment.is_overoptimised
-
-    @property
-    def should_stop(self) -> bool:
-        return self._stops and self.is_overoptimised
 
     def after_step(self, progress: Progress) -> None:
         if "eval/score" not in progress.metrics:

@@ -1,6 +1,6 @@
 """Generates and measures the responses of a run's candidates and of its starting model.
 
-The check runs after training, and changes nothing in the run. `results.diagnostics.damage` interprets the results.
+The check changes nothing in the run. `results.diagnostics.damage` interprets the results.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fairlead.images.markers import swap_images
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics import questions
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
-from fairlead.results.diagnostics.defects import Measurement, Norms, ParsedResponse, build_measurement, fit_norms
+from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
 from fairlead.results.diagnostics.likeness import Likeness
 from fairlead.results.diagnostics.sameness import resembles
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
@@ -32,7 +32,7 @@ from fairlead.run.monitoring.check_prompts import BUILTIN_LIMITS, COMPARED_SETS,
 from fairlead.run.monitoring.content_judge import ContentJudge
 from fairlead.run.monitoring.feedback import compare_with_feedback
 from fairlead.run.monitoring.known_responses import KnownBatch, Side, read_known, store_known
-from fairlead.types import Prompt, Rollout
+from fairlead.types import Prompt
 
 MIN_JUDGED_PROMPTS = 32
 """With fewer prompts per set, the interval of a judge's win rate would nearly always include 50 %."""
@@ -52,6 +52,7 @@ class ResponseCheck:
 
     Args:
         is_full: whether to read all prompts, and not only as many as the run's size and the results call for.
+        is_interim: whether the run is still training. `train.judge` is then not asked, and no doubt is left open.
         saved: for a candidate, the run that has saved it. The responses of that run's check are not sampled again.
         same_start: another run from the same starting model, whose responses are not sampled again either.
     """
@@ -62,18 +63,20 @@ class ResponseCheck:
         use_weights: Callable[[Candidate], AbstractContextManager[None]],
         *,
         is_full: bool = False,
+        is_interim: bool = False,
         saved: Mapping[Candidate, Path] | None = None,
         same_start: Path | None = None,
     ) -> None:
         self._stage = stage
         self._use_weights = use_weights
         self._is_full = is_full
+        self._is_provisional = stage.is_provisional and not is_interim
         self._saved = {START: stage.recipe.model.path, **(saved or {})}
         self._same_start = same_start
         self._likeness: dict[Candidate, Likeness] = {}
         self._jobs: dict[Batch, Job] = {}
         self._same_with_other_image: dict[Candidate, list[bool]] = {}
-        self.judge = None if stage.recipe.train.judge is None else ContentJudge(stage)
+        self.judge = None if stage.recipe.train.judge is None or is_interim else ContentJudge(stage)
         self._wins: dict[tuple[Candidate, Batch], list[float | None]] = {}
         self._taught: _Responses = {}
         """The responses of a distillation's teacher."""
@@ -96,7 +99,7 @@ class ResponseCheck:
 
     def compare(self, candidate: Candidate, purpose: Purpose, num_looks: Mapping[str, int]) -> CheckRecord:
         """Measure a candidate on the first prompts of each set. A set that ``num_looks`` omits gets the first look."""
-        if self._stage.is_provisional and any(count > 1 for count in num_looks.values()):
+        if self._is_provisional and any(count > 1 for count in num_looks.values()):
             record = self.compare(candidate, purpose, {name: min(count, 1) for name, count in num_looks.items()})
             record["is_cut_short"] = True
             return record
@@ -135,11 +138,6 @@ class ResponseCheck:
                 self._same_with_other_image[candidate] = self._try_other_images(candidate, first)
             record["same_with_other_image"] = self._same_with_other_image[candidate]
         return record
-
-    def measure(self, name: str, rollouts: Sequence[Rollout]) -> list[Measurement]:
-        """Measure further responses like those of a set that has been compared. They are not scored."""
-        norms = self._choose_norms(name, [batch for batch in self.responses[START] if batch.name == name])
-        return [build_measurement(each, norms) for each in self._baseline.parse(rollouts)]
 
     def _build_record(self, candidate: Candidate, purpose: Purpose, batches: Sequence[Batch]) -> CheckRecord:
         responses = self.responses[candidate]
