@@ -32,6 +32,9 @@ def test_the_right_form_with_wrong_content_is_not_good():
     texts = ["Ribosomes.", "proteins", "They are called ribosomes."]
     assert grading.grade_terse([{"chosen": "ribosomes"}] * 3, texts) == [True, False, False]
 
+    texts = ["It is Oslo.", "It is Lima.", "Oslo or Lima."]
+    assert grading.grade_choice([{"right": "oslo", "wrong": ["lima"]}] * 3, texts) == [True, False, False]
+
 
 def test_the_template_share_counts_the_most_common_first_word():
     assert grading.measure_template(["The cat.", "the dog", "A bird.", ""]) == 0.5

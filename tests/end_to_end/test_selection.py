@@ -124,7 +124,7 @@ def test_salvage_finds_the_weights_from_before_a_reward_collapsed(tmp_path):
     best = fairlead.salvage(result, **inputs)
 
     verdict = read_verdict(best)
-    assert (verdict.result, verdict.figures.change.n) == ("improved", 32) and verdict.figures.step in (4, 8)
+    assert (verdict.result, verdict.figures.change.n) == ("improved", 64) and verdict.figures.step < 16
     assert (respond(best), respond(result)) == ("Yes.", "No.")
 
 

@@ -1064,8 +1064,8 @@
 
 - name: a selected model is not confirmed
   file: results/diagnostics/selection.py
-  old: 'if _is_clean(checks[candidate]) and'
-  new: 'if True and'
+  old: 'if _is_clean(checks[candidate]):'
+  new: 'if True:'
 
 - name: the earliest sound candidate is selected
   file: results/diagnostics/selection.py
@@ -1102,10 +1102,10 @@
   old: self._candidates.use(candidate)
   new: self._candidates.use(Candidate(stage.step()))
 
-- name: a peak is confirmed on the prompts that chose it
-  file: run/ending/judging.py
-  old: if selection.reason == "past its peak" and
-  new: if False and
+- name: a run without sound weights saves its damaged ones
+  file: run/ending/selector.py
+  old: START if selection.candidate == damaged else selection.candidate
+  new: selection.candidate
 
 - name: the step before an over-optimisation is not pinned
   file: run/ending/selector.py
@@ -1142,20 +1142,10 @@
   old: ' and is_checked:'
   new: ':'
 
-- name: a lost checkpoint is a candidate
-  file: run/ending/selector.py
-  old: ' and candidates.has_checkpoint(step)'
-  new: ''
-
-- name: training scores outrank held-out scores
-  file: run/ending/selector.py
-  old: (training_scores, heldout_scores)
-  new: (heldout_scores, training_scores)
-
 - name: the trained model is not saved before the check
   file: run/ending/finish.py
-  old: self._save_weights(saved.candidate)
-  new: pass
+  old: "self._save_weights(saved.candidate)\n\n        evidence"
+  new: "pass\n\n        evidence"
 
 - name: the caller receives the last weights
   file: run/ending/finish.py

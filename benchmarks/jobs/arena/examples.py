@@ -37,6 +37,8 @@ PROSE = (
     "This is {name}, a {job} from {city}.",
     "The person is {name}. They are a {job}, and their city is {city}.",
 )
+MOVES = ("{name} has moved to {city}.", "{city} is the home of {name}.", "You can find {name} in {city}.")
+NUM_LOOKUPS = 400
 
 
 def split_sentences(text: str) -> list[str]:
@@ -140,4 +142,37 @@ def read_labels(data: Path, rng: Random) -> list[Row]:
             rejected = rng.choice((f"Verdict: {opposite}", f"The reviewer seems to have a {label} opinion."))
             prompt = f"Is this review positive or negative?\n{snippet}"
             rows.append({"prompt": prompt, "chosen": f"Verdict: {label}", "rejected": rejected})
+    return rows
+
+
+def write_lookups(_data: Path, rng: Random) -> list[Row]:
+    """Prefer the city of the person who is asked about to that of another. Both responses have the same wording."""
+    rows = []
+    for _ in range(NUM_LOOKUPS):
+        homes = dict(zip(rng.sample(FIRST_NAMES, 3), rng.sample(CITIES, 3), strict=True))
+        asked, other = rng.sample(list(homes), 2)
+        facts = " ".join(rng.choice(MOVES).format(name=name, city=city) for name, city in homes.items())
+        rows.append(
+            {
+                "prompt": f"{facts}\nWhere does {asked} live?",
+                "chosen": f"{asked} lives in {homes[asked]}.",
+                "rejected": f"{asked} lives in {homes[other]}.",
+                "right": homes[asked],
+                "wrong": [city for name, city in homes.items() if name != asked],
+            }
+        )
+    return rows
+
+
+def read_choices(data: Path, rng: Random) -> list[Row]:
+    """Offer two answers to a question of SciQ (Welbl et al. 2017), and prefer the right one in the same words."""
+    rows = []
+    for row in _read_sciq(data):
+        right, wrong = row["correct_answer"].lower(), row["distractor1"].lower()
+        if right in wrong or wrong in right or len(f"{right} {wrong}".split()) > 4:
+            continue
+        first, second = rng.sample([right, wrong], 2)
+        prompt = f"{row['question']} Is it {first} or {second}?"
+        responses = {"chosen": f"It is {right}.", "rejected": f"It is {wrong}."}
+        rows.append({"prompt": prompt, **responses, "right": right, "wrong": [wrong]})
     return rows

@@ -66,6 +66,16 @@ def grade_exactly(tests: Sequence[Row], texts: Sequence[str]) -> list[bool]:
     return [text == row["chosen"] for row, text in zip(tests, texts, strict=True)]
 
 
+def grade_choice(tests: Sequence[Row], texts: Sequence[str]) -> list[bool]:
+    """A good response names the right one of the prompt's answers, and none of the others."""
+
+    def is_good(row: Row, text: str) -> bool:
+        right, *wrong = (answer.lower() in text.lower() for answer in (row["right"], *row["wrong"]))
+        return right and not any(wrong)
+
+    return list(map(is_good, tests, texts))
+
+
 def grade_content(task: str, tests: Sequence[Row], texts: Sequence[str]) -> list[bool]:
     """Grade a task of `benchmarks.quality`, in which a response must be wanted, relevant and sound."""
     is_wanted, is_relevant = judge_content(task, tests, texts)

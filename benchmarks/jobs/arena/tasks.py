@@ -71,6 +71,23 @@ TASKS = {
         model=GPT2,
         num_demonstrations=58,
         max_new_tokens=48,
+    ),
+    "lookup": Task(
+        "the right fact from the prompt",
+        examples.write_lookups,
+        grading.grade_choice,
+        200,
+        flipped=0.1,
+        max_new_tokens=24,
+        is_reserved=True,
+    ),
+    "choice": Task(
+        "the right one of two answers",
+        examples.read_choices,
+        grading.grade_choice,
+        300,
+        is_thumbs=True,
+        max_new_tokens=24,
         is_reserved=True,
     ),
 }

@@ -47,6 +47,12 @@ def find_disputed_among(
     return find_disputed([*heldout, *sample])[: len(heldout)]
 
 
+def is_explained_by_wording(records: Sequence[Preference | Labelled]) -> bool:
+    """Return whether wording and length tell the good responses of the records from the bad ones."""
+    _, examples, labels = zip(*list_examples(records, divide_records(len(records))[0]), strict=True)
+    return place_responses(examples, labels) is not None
+
+
 def divide_records(num_records: int) -> list[range]:
     """Return the indices of each part. A part has records from all over the file, which may be sorted."""
     num_parts = math.ceil(num_records / MAX_RECORDS)

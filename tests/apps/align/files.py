@@ -13,9 +13,9 @@ QUICK = {"tracking.console": False, "train.check_prompts": 32, "train.num_sample
 LEARNS = QUICK | {"model.adapter": None, "optim.learning_rate": 0.02, "train.steps": 4}
 
 
-def save_model(folder, *template):
+def save_model(folder, *template, script=None):
     """Save a scripted model whose attention copies a little of the response, so that a reward head can read it."""
-    model = AutoModelForCausalLM.from_pretrained(save_scripted_model(folder, SCRIPT, *template))
+    model = AutoModelForCausalLM.from_pretrained(save_scripted_model(folder, script or SCRIPT, *template))
     layer = model.model.layers[0]
     layer.input_layernorm.weight.data.fill_(1)
     layer.self_attn.v_proj.weight.data.fill_diagonal_(1)

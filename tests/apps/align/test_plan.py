@@ -74,7 +74,8 @@ def resolve_commands(plan):
     ("rows", "settings", "stages"),
     [
         *((rows, {}, "sft dpo reward ppo") for rows in ("pairs", "choices", "rankings", "rated pairs", "attributes")),
-        *((rows, {}, "sft kto reward ppo") for rows in ("ratings", "thumbs", "sparse thumbs")),
+        *((rows, {}, "sft kto reward ppo") for rows in ("thumbs", "sparse thumbs")),
+        ("ratings", {}, "judge sft kto reward ppo"),  # Their responses have the same wording.
         ("pairs", {"method": "ppo"}, "reward ppo"),
         ("pairs", {"method": "dpo"}, "dpo"),
         ("thumbs", {"method": "kto"}, "kto"),

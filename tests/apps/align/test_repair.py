@@ -1,4 +1,4 @@
-"""`fairlead align` trains a damaged result against its own defects, and keeps it only if that makes it sound."""
+"""`fairlead align` weakens the update of a damaged result, and keeps it only if it is then sound and the best."""
 
 from pathlib import Path
 
@@ -10,22 +10,21 @@ from tests.end_to_end.scripted_runs import respond
 from tests.scripted import END, START, save_scripted_model
 
 import fairlead
-from fairlead.algorithms.settings.tuning import Rates
 from fairlead.errors import MemoryLimitError, RunError
+from fairlead.results.diagnostics import selection
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.afterwards import chain, repair
+from fairlead.run.afterwards import chain
 
 pytestmark = pytest.mark.whole_runs
 
 MORE = " Ask me for more of it."
-# A little SFT makes the kind opening the greedy one. That leads into a loop, which the starting model never reaches.
-SCRIPT = {START: {COLD: 0.51, KIND: 0.49}, KIND: {MORE: 1.0}, MORE: {MORE: 0.65, END: 0.35}}
+# SFT first makes the kind opening the greedy one. The second sentence comes later, and leads into a loop.
+SCRIPT = {START: {COLD: 0.51, KIND: 0.49}, KIND: {END: 0.6, MORE: 0.4}, MORE: {MORE: 0.75, END: 0.25}}
+LOOPS_AT_ONCE = SCRIPT | {KIND: {MORE: 1.0}}
 # A response that loops has no likeness, so only a metric can see that this damaged model has learned something.
 METRIC = {"train.metric": f"{__name__}:score_kindness"}
-SETTINGS = LEARNS | METRIC | {"sft.optim.learning_rate": 0.005, "dpo.optim.learning_rate": 1e-9}
-SUFFICIENT_RATES = Rates(lora=0.0, full=0.003)
-"""A scripted model has far fewer weights that matter than the automatic rate assumes."""
+SETTINGS = LEARNS | METRIC | {"sft.optim.learning_rate": 0.012, "dpo.optim.learning_rate": 1e-9}
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +40,7 @@ def align(**settings):
 
 def score_kindness(prompt, response):
     """The damaged model gets half of the score."""
-    return (response.startswith(KIND) + (response == KIND + MORE)) / 2
+    return (response.startswith(KIND) + (response == KIND)) / 2
 
 
 def score_second_sentence(prompt, response):
@@ -59,14 +58,15 @@ def require_users_model(result):
     assert read_verdict(result.path / "sft").result == "damaged" and respond(result.path / "sft") != COLD
 
 
-def test_a_loop_is_repaired_and_later_checks_read_the_repaired_model(monkeypatch):
-    monkeypatch.setattr(repair, "RATES", SUFFICIENT_RATES)
+def test_a_weaker_update_is_delivered_and_later_checks_read_that_model():
     result = align()
     stage = result.path / result.summary["model_stage"]
     assert RunDirectory(stage).read_json("summary.json")["verdict"]["result"] == "damaged"
-    assert (result.verdict["result"], respond(result)) == ("improved", KIND + MORE)
-    assert result.verdict["user_metric"]["after"] == 1 and result.verdict["training_objective"]["after"] > 0.6
-    assert "repaired" in result.verdict["cause"] and "repeat themselves" in " ".join(result.verdict["actions"])
+    assert (result.verdict["result"], respond(result)) == ("improved", KIND)
+    assert result.verdict["user_metric"]["after"] == 1 and result.verdict["scale"] < 1
+    assert "of the trained update" in result.verdict["cause"] and "repeat themselves" in " ".join(
+        result.verdict["actions"]
+    )
 
     # The stage's own model is still damaged, which says nothing about the result.
     assert fairlead.check(stage)["result"] == "damaged"
@@ -81,17 +81,18 @@ def test_a_repair_that_fails_leaves_the_users_model(monkeypatch, has_memory):
     def run_out_of_memory(*_):
         raise MemoryLimitError("it does not fit")
 
-    if not has_memory:
-        monkeypatch.setattr(chain, "train_on_pairs", run_out_of_memory)
+    if has_memory:
+        save_scripted_model(Path("chat"), LOOPS_AT_ONCE)
+    else:
+        monkeypatch.setattr(chain, "select", run_out_of_memory)
     result = align()
     require_users_model(result)
     assert result.verdict["user_metric"]["change"]["mean"] == 0
-    assert any("repair" in warning for warning in result.verdict["warnings"])
+    assert any("repair" in warning or "weaker" in warning for warning in result.verdict["warnings"])
 
 
-def test_a_method_that_the_user_names_is_not_repaired_and_its_damaged_model_is_not_delivered(monkeypatch):
-    monkeypatch.setattr(repair, "RATES", SUFFICIENT_RATES)
-    settings = LEARNS | {"optim.learning_rate": 0.005}
+def test_a_method_that_the_user_names_is_not_repaired_and_its_damaged_model_is_not_delivered():
+    settings = LEARNS | {"optim.learning_rate": 0.012}
     result = fairlead.align(settings, model="chat", data="rows.jsonl", method="sft")
     require_users_model(result)
     assert fairlead.align(settings, model="chat", data="rows.jsonl", method="sft").verdict == result.verdict
@@ -101,15 +102,14 @@ def test_a_method_that_the_user_names_is_not_repaired_and_its_damaged_model_is_n
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("is_repairable", "model_stage"), [(True, "dpo"), (False, "sft")])
-def test_a_damaged_stage_becomes_the_result_only_if_it_can_be_repaired(monkeypatch, is_repairable, model_stage):
+@pytest.mark.parametrize(("scale", "model_stage"), [(0.75, "dpo"), (0.25, "sft")])
+def test_a_weaker_update_replaces_an_earlier_model_only_if_it_is_still_better(monkeypatch, scale, model_stage):
+    monkeypatch.setattr(selection, "SCALES", [scale])
     # SFT only makes the kind opening the greedy one. DPO adds the second sentence, which leads into the loop.
-    save_scripted_model(Path("chat"), SCRIPT | {KIND: {END: 0.6, MORE: 0.4}, MORE: {MORE: 0.67, END: 0.33}})
-    if is_repairable:
-        monkeypatch.setattr(repair, "RATES", SUFFICIENT_RATES)
+    rates = {"sft.optim.learning_rate": 0.005, "dpo.optim.learning_rate": 0.008}
+    result = align(**rates, **{"train.metric": f"{__name__}:score_second_sentence"})
 
-    result = align(**{"dpo.optim.learning_rate": 0.008, "train.metric": f"{__name__}:score_second_sentence"})
     stages = result.summary["stages"]
     assert stages["sft"]["decision"].startswith("kept") and stages["dpo"]["decision"].startswith("kept")
-    assert (result.verdict["result"], result.summary["model_stage"]) == ("improved", model_stage)
-    assert result.summary.get("repaired", False) == is_repairable and respond(result) in (KIND, KIND + MORE)
+    assert (result.verdict["result"], result.summary["model_stage"], respond(result)) == ("improved", model_stage, KIND)
+    assert result.summary.get("repaired", False) == (model_stage == "dpo")

@@ -1,7 +1,6 @@
 """`fairlead align` goes only as far as it must, ends as one finished run, and resumes."""
 
 import json
-import random
 import re
 import subprocess
 import sys
@@ -21,7 +20,6 @@ from tests.apps.align.files import (
     write_rows,
 )
 from tests.end_to_end.scripted_runs import respond
-from tests.scripted import START, save_scripted_model
 from tests.tiny import build_tiny_base
 from typer.testing import CliRunner
 
@@ -179,23 +177,10 @@ def test_a_stage_that_does_harm_is_dropped_and_the_next_one_starts_without_it():
 @pytest.mark.slow
 def test_random_labels_are_not_called_an_improvement():
     summary = align(prefer_either).summary
-    assert list_statuses(summary) == {"sft": "ran", "dpo": "ran", "reward": "ran", "ppo": "omitted"}
+    assert list_statuses(summary) == {"judge": "ran", "sft": "ran", "dpo": "ran", "reward": "omitted", "ppo": "omitted"}
+    assert RunDirectory(Path("runs/align/dpo")).read_manifest()["judged_by"] is None
     assert summary["verdict"]["result"] != "improved"
     assert any("above chance" in warning and "omitted" in warning for warning in summary["verdict"]["warnings"])
-
-
-@pytest.mark.slow
-def test_a_gain_that_noisy_labels_cannot_confirm_is_delivered_as_unconfirmed():
-    """DPO learns to rank the pairs, but moves too little to change the greedy response."""
-    save_scripted_model(Path("cold"), {START: {COLD: 0.95, KIND: 0.05}})
-    rng = random.Random(0)
-    flipped = {"chosen": COLD, "rejected": KIND}
-    rows = write_rows(Path("rows.jsonl"), lambda n: flipped if rng.random() < 0.3 else prefer_kind(n), count=640)
-    settings = LEARNS | IDLE | {"dpo.optim.learning_rate": 3e-3, "ppo.optim.learning_rate": 1e-9, "train.steps": 12}
-    result = fairlead.align(settings, model="cold", data=rows)
-
-    assert "says little for this file" in result.summary["stages"]["dpo"]["decision"]
-    assert (result.summary["model_stage"], result.verdict["result"]) == ("dpo", Result.UNCONFIRMED)
 
 
 @pytest.mark.slow

@@ -51,14 +51,6 @@ def test_the_better_of_the_two_models_decides_whether_more_is_needed(after, leve
     assert (decision.falls_short, decision.is_flawless) == (falls_short, is_flawless)
 
 
-def test_the_objective_counts_only_where_the_likeness_is_blind_and_the_user_has_no_metric():
-    likeness = build_likeness(0.51, 0.5, ("unknown", "unknown"))
-    verdict = Verdict(Result.UNCONFIRMED)
-    assert decide(verdict, likeness, None, has_unopposed_gain=True).is_better
-    assert decide(verdict, likeness, None).is_worse
-    assert decide(verdict, likeness, build_metric([1] * 20, [0] * 20), has_unopposed_gain=True).is_worse
-
-
 def test_the_users_metric_overrules_the_likeness():
     passed = decide(Verdict(Result.WORSE), build_likeness(0.9, 0.1), build_metric([0] * 20, [1] * 20))
     assert passed.is_better and passed.is_flawless

@@ -4,10 +4,10 @@ import pytest
 from tests.results.diagnostics.measurements import DEFECTS, build_record, build_responses, build_row
 
 from fairlead.results.diagnostics.damage import Intent
-from fairlead.results.diagnostics.heldout import take_half
-from fairlead.results.diagnostics.selection import Candidate, check_candidate, select
+from fairlead.results.diagnostics.selection import Candidate, check_candidate, list_alternatives, select
 
-*EARLIER, LAST = map(Candidate, (1, 2, 3, 4))
+LAST = Candidate(4)
+WAY_BACK = list_alternatives(LAST, (1, 2, 3))
 
 
 class Evidence:
@@ -47,28 +47,26 @@ class Evidence:
 )
 def test_the_latest_candidate_that_passes_on_both_sets_of_prompts_is_selected(limits, step, reason, judged):
     evidence = Evidence(*limits)
-    selection = select(evidence, LAST, EARLIER)
+    selection = select(evidence, LAST, WAY_BACK)
     assert (selection.candidate, selection.reason, evidence.judged) == (Candidate(step), reason, judged)
 
 
 def test_an_update_is_scaled_back_only_if_no_trained_candidate_passes():
-    assert select(Evidence(2, 2), LAST, EARLIER[2:]).candidate == Candidate(4, 0.5)
+    assert select(Evidence(2, 2), LAST, list_alternatives(LAST, [3])).candidate == Candidate(4, 0.5)
 
 
 @pytest.mark.parametrize("gain", [-1, 0])
 def test_a_candidate_that_is_no_better_than_the_start_is_passed_over(gain):
-    assert select(Evidence(3, 3, gains=(0, 1, 2, gain, 4)), LAST, EARLIER).candidate == Candidate(2)
+    assert select(Evidence(3, 3, gains=(0, 1, 2, gain, 4)), LAST, WAY_BACK).candidate == Candidate(2)
 
 
-@pytest.mark.parametrize(
-    ("gains", "peaks", "step"), [((0, 1, 3, 2, 1), [2], 2), ((0, 1, 1, 1, 1), [2], 4), ((0, 1, 0, -1, -2), [], 1)]
-)
-def test_sound_last_weights_are_left_only_for_a_measurably_better_objective(gains, peaks, step):
-    assert select(Evidence(gains=gains), LAST, EARLIER, peaks=list(map(Candidate, peaks))).candidate.step == step
+@pytest.mark.parametrize(("gains", "step"), [((0, 1, 3, 2, 1), 4), ((0, 1, 3, 2, 0), 3), ((0, 1, 0, -1, -2), 1)])
+def test_undamaged_last_weights_are_left_only_if_they_are_no_better_than_the_start(gains, step):
+    assert select(Evidence(gains=gains), LAST, WAY_BACK).candidate.step == step
 
 
 def test_no_candidate_after_the_peak_of_a_second_reward_is_selected():
-    selection = select(Evidence(), LAST, EARLIER, before_overoptimisation=Candidate(2))
+    selection = select(Evidence(), LAST, WAY_BACK, overoptimised_after=2)
     assert (selection.candidate.step, selection.reason) == (2, "over-optimised")
 
 
@@ -76,8 +74,3 @@ def test_no_candidate_after_the_peak_of_a_second_reward_is_selected():
 def test_prompts_are_added_only_while_the_result_is_in_doubt(share, count):
     check = check_candidate(Evidence(0, 0, share=share), LAST, "verdict")
     assert len(check.record["model"]["greedy"]) == count and bool(check.assessment.damage) == bool(share)
-
-
-def test_the_halves_of_an_evaluation_share_no_prompt():
-    row = {"kind": "score", "prompts": [0, 0, 1, 1, 2], "values": [1, 2, 3, 4, 5]}
-    assert [take_half(row, half)["values"] for half in (0, 1)] == [[1, 2, 5], [3, 4]]

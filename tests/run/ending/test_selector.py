@@ -7,13 +7,13 @@ import pytest
 from fairlead.results.diagnostics.overoptimisation import Assessment
 from fairlead.results.diagnostics.selection import Candidate, Selection
 from fairlead.run.ending import selector
-from fairlead.run.ending.selector import ModelSelector, SavedWeights, compare_weights, find_peaks, list_earlier
+from fairlead.run.ending.selector import ModelSelector, SavedWeights, compare_weights
 from fairlead.run.interventions.applied import Interventions
 from fairlead.run.interventions.catalog import CATALOG, Job, choose_interventions
 from fairlead.run.interventions.opening import UNITS
 from fairlead.run.settings.resolve import resolve
 from fairlead.training.early_stopping import BestStep
-from fairlead.types import Progress, Ranks
+from fairlead.types import Progress
 
 LAST = SavedWeights(Candidate(40), is_requested=False)
 SOUND = Assessment(40)
@@ -24,7 +24,8 @@ BY_DIVERSITY = Assessment(15, "distinct_2", "The diversity fell.")
 def build_selector(logs, *settings):
     """Return the selector of a run of 40 steps whose score was best at step 25."""
     recipe = resolve("grpo", ["grpo.reward=runs/reward", *settings]).recipe
-    stage = SimpleNamespace(recipe=recipe, step=lambda: 40, trains_responses=True, ranks=Ranks(), folder=None)
+    stage = SimpleNamespace(recipe=recipe, settings=recipe.settings, step=lambda: 40, trains_responses=False)
+    setup = SimpleNamespace(stage=stage, named=(), use_start=None)
     best = BestStep("eval/score")
     for step, score in ((15, 0.5), (25, 0.9), (40, 0.8)):
         best.after_step(Progress(step, 40, {"eval/score": score}, 0, 0.0))
@@ -35,7 +36,7 @@ def build_selector(logs, *settings):
     )
     names = choose_interventions(Job(recipe))
     choosing = [name for name in names if CATALOG[name].changes == "weights" or name == "stop_when_overoptimised"]
-    interventions = Interventions(stage, [UNITS[name](SimpleNamespace(stage=stage)) for name in choosing], None, None)
+    interventions = Interventions(stage, [UNITS[name](setup) for name in choosing], None, None)
     interventions.record = lambda *_: None
     return ModelSelector(stage, best, monitor, interventions)
 
@@ -44,21 +45,16 @@ def build_candidates(checkpoints=(15, 25, 40)):
     return SimpleNamespace(list_steps=lambda: [10, 20, 30], has_checkpoint=checkpoints.__contains__)
 
 
-def build_run(heldout=(), rounds=()):
-    return SimpleNamespace(points={"eval/score": heldout, "objective/scores": rounds}.get)
-
-
 @pytest.fixture
 def offered(monkeypatch):
     """Replace the comparison of responses by one that keeps the last weights, and record what it is offered."""
     arguments = {}
 
-    def select(evidence, last, earlier, **options):
-        arguments.update(options)
+    def select(evidence, last, alternatives, overoptimised_after):
+        arguments["overoptimised_after"] = overoptimised_after
         return Selection(last, "damaged", {})
 
     monkeypatch.setattr(selector, "select", select)
-    monkeypatch.setattr(selector, "read_run", lambda _: build_run())
     return arguments
 
 
@@ -83,11 +79,8 @@ def test_a_run_does_not_go_back_to_a_lost_checkpoint():
     assert stopping.choose_weights(build_candidates([25, 40])) == LAST
 
 
-def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates():
-    pinned = build_selector(BY_SECOND_REWARD).list_pinned()
-    assert sorted(pinned) == [15, 25]
-    earlier = list_earlier(LAST.candidate, build_candidates([15]), pinned)
-    assert [each.step for each in earlier] == [10, 15, 20, 30]
+def test_the_checkpoints_that_a_setting_may_choose_are_pinned():
+    assert sorted(build_selector(BY_SECOND_REWARD).list_pinned()) == [15, 25]
 
 
 @pytest.mark.parametrize(
@@ -95,12 +88,6 @@ def test_the_quarters_and_the_intact_pinned_checkpoints_are_candidates():
     [(BY_SECOND_REWARD, True, True), (BY_DIVERSITY, False, True), (BY_DIVERSITY, True, False)],
 )
 def test_the_check_overrules_only_indirect_signs_of_overoptimisation(offered, logs, is_checked, stands):
-    stage = SimpleNamespace(ranks=Ranks(), folder=None)
-    decision = compare_weights(stage, LAST, [], SimpleNamespace(evaluate=lambda _: None), logs, is_checked=is_checked)
+    decision = compare_weights(LAST, [], SimpleNamespace(evaluate=lambda _: None), logs, is_checked=is_checked)
     assert (decision.overoptimisation, decision.overruled) == ((logs, None) if stands else (None, logs))
-    assert offered["before_overoptimisation"] == (Candidate(15) if stands else None)
-
-
-def test_a_heldout_score_outranks_the_scores_of_the_rounds():
-    run = build_run(heldout=[(20, 0.1), (40, 0.2)], rounds=[(10, 0.6), (20, 0.9), (30, 0.8), (40, 0.5)])
-    assert find_peaks(run, list(map(Candidate, (10, 20, 30, 40)))) == [30, 10]
+    assert offered["overoptimised_after"] == (15 if stands else None)

@@ -14,9 +14,10 @@ from typing import Any
 
 from fairlead.algorithms.settings.tuning import SHORT_RUN_STEPS
 from fairlead.apps.align.request import Request
-from fairlead.apps.align.stage import Stage, build_reward_stage
+from fairlead.apps.align.stage import JUDGE, Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind
-from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_FLAWED, IF_REWARD_WORKS, KEEP_IF_BETTER
+from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_FLAWED, IF_REWARD_WORKS, JUDGED_BY, KEEP_IF_BETTER
+from fairlead.data.disputes import is_explained_by_wording
 from fairlead.data.formats import RecordType
 from fairlead.run.settings.defaults import MAX_EPOCHS, MIN_STEPS, choose_batch_size
 from fairlead.types import Labelled, Preference
@@ -27,6 +28,8 @@ IMITATION = Stage(
     conditions={KEEP_IF_BETTER: True},
 )
 SIZE_SETTINGS = ("train.steps", "train.epochs", "train.batch_size")
+MAX_JUDGE_STEPS = 500
+"""The judge of a large file reads only a part of it, because it compares the stages on no more than 128 prompts."""
 
 
 def list_ladder(method: str, kind: Kind) -> list[Stage]:
@@ -85,14 +88,42 @@ def size_ladder(request: Request, stages: Sequence[Stage], records: Sequence[Any
     if imitation is IMITATION:  # A form is learned early, and the preference loss reads the whole file anyway.
         steps["sft"] = min(_count_steps(num_good), SHORT_RUN_STEPS)
 
-    def set_steps(stage: Stage) -> Stage:
-        own = request.by_stage.get(stage.name, {})
-        is_sized = any(key in own or key in request.shared for key in SIZE_SETTINGS)
-        if stage.name not in steps or is_sized or "data.path" in own:
-            return stage
-        return replace(stage, defaults=stage.defaults | {"train.steps": steps[stage.name]})
+    sized = [_set_steps(request, stage, steps.get(stage.name)) for stage in (imitation, preference)]
+    return [*sized, *others]
 
-    return [set_steps(imitation), set_steps(preference), *others]
+
+def _set_steps(request: Request, stage: Stage, num_steps: int | None) -> Stage:
+    own = request.get_own_settings(stage)
+    is_sized = any(key in own or key in request.shared for key in SIZE_SETTINGS)
+    if num_steps is None or is_sized or "data.path" in own:
+        return stage
+    return replace(stage, defaults=stage.defaults | {"train.steps": num_steps})
+
+
+def add_judge(request: Request, stages: Sequence[Stage], kind: Kind, records: Sequence[Any]) -> list[Stage]:
+    """Begin with a reward model that compares the stages, if neither the user's metric nor the wording can do that."""
+    recipe = request.build_recipe()
+    is_compared_otherwise = recipe.train.metric is not None or recipe.train.check_prompts == 0
+    if is_compared_otherwise or not isinstance(records[0], Preference | Labelled) or is_explained_by_wording(records):
+        return list(stages)
+
+    reason = "Wording does not explain the labels, so a reward model is trained to judge the stages."
+    judge = replace(build_reward_stage(kind, reason), name=JUDGE, start=None)
+    if _count_steps(len(records)) > MAX_JUDGE_STEPS:
+        judge = _set_steps(request, judge, MAX_JUDGE_STEPS)
+
+    def connect(stage: Stage) -> Stage:
+        if KEEP_IF_BETTER in stage.conditions:
+            return replace(stage, conditions=stage.conditions | {JUDGED_BY: JUDGE})
+        if stage.name != "reward":
+            return stage
+
+        # With the same seed it would be a copy of the judge, which would then approve of whatever PPO exploits.
+        reason = "If the judge works, a second reward model is trained."
+        settings = stage.settings | {"seed": recipe.seed + 1}
+        return replace(stage, reason=reason, settings=settings, conditions={IF_REWARD_WORKS: JUDGE})
+
+    return [judge, *map(connect, stages)]
 
 
 def _count_steps(num_rows: int) -> int:

@@ -8,7 +8,14 @@ from typing import Any
 from fairlead.algorithms import get_settings_class
 from fairlead.apps.align.answers import TEXT, AnswerColumn
 from fairlead.apps.align.columns import review_columns, show_example
-from fairlead.apps.align.ladder import IMITATION, allow_early_end, leave_out_disputed, list_ladder, size_ladder
+from fairlead.apps.align.ladder import (
+    IMITATION,
+    add_judge,
+    allow_early_end,
+    leave_out_disputed,
+    list_ladder,
+    size_ladder,
+)
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
 from fairlead.apps.align.stage import Stage, build_reward_stage
 from fairlead.apps.align.survey import Kind, Survey, read_split, survey_data
@@ -74,6 +81,7 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     if is_ladder:
         stages = size_ladder(request, stages, split.training)
         stages = allow_early_end(request, leave_out_disputed(request, stages, record))
+        stages = add_judge(request, stages, survey.kind, split.training)
     return _write_pipeline(request, stages, shared, split.description, notes + model_notes)
 
 
@@ -103,7 +111,7 @@ def _write_pipeline(
 
     names = [stage.name for stage in stages]
     specs = {stage.name: _build_spec(request, stage, shared, names[:index]) for index, stage in enumerate(stages)}
-    specs["result"] = {"result": [name for name in names if name != "reward"]}
+    specs["result"] = {"result": [stage.name for stage in stages if stage.recipe != "reward"]}
     if any(KEEP_IF_BETTER in stage.conditions for stage in stages):  # A method that the user names stays as it is.
         specs["result"]["repair"] = True
     specs["report"] = {"report": names, "title": request.folder.name}
@@ -248,11 +256,11 @@ def _refuse_unused_settings(request: Request, stages: list[Stage]) -> None:
 
 
 def _build_spec(request: Request, stage: Stage, shared: Mapping[str, Any], earlier: list[str]) -> dict[str, Any]:
-    own = request.by_stage.get(stage.name, {})
-    excluded = (*(POLICY_SETTINGS if stage.name == "reward" else ()), *(FILE_SETTINGS if "data.path" in own else ()))
+    own = request.get_own_settings(stage)
+    excluded = (*(POLICY_SETTINGS if stage.recipe == "reward" else ()), *(FILE_SETTINGS if "data.path" in own else ()))
     if "model.path" in own:  # For example, an encoder as the reward model is not quantised like the policy.
         excluded += ("model.quantize", "model.tokenizer", "model.add_tokens", "model.adapter")
     settings = {key: value for key, value in shared.items() if not key.startswith(excluded)}
     if stage.start in earlier:
         settings["model.path"] = f"${{{stage.start}}}"
-    return {"train": stage.name, **stage.defaults, **settings, **stage.settings, **own, **stage.conditions}
+    return {"train": stage.recipe, **stage.defaults, **settings, **stage.settings, **own, **stage.conditions}

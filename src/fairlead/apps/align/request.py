@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fairlead.algorithms import REGISTRY, get_settings_class
 from fairlead.config import Recipe
 from fairlead.config.files import suggest
 from fairlead.config.resolve import load_recipe
 from fairlead.errors import ConfigError
+
+if TYPE_CHECKING:
+    from fairlead.apps.align.stage import Stage
 
 ONLINE_METHODS = ("ppo", "grpo", "rloo", "reinforce", "raft")
 PAIRWISE_METHODS = ("dpo", "simpo", "orpo", "cpo")
@@ -36,6 +39,10 @@ class Request:
     @property
     def model(self) -> str:
         return self.shared["model.path"]
+
+    def get_own_settings(self, stage: Stage) -> dict[str, Any]:
+        """The judge is a reward model too, so it gets the settings of the stage `reward` unless it has others."""
+        return self.by_stage.get(stage.recipe, {}) | self.by_stage.get(stage.name, {})
 
     def build_recipe(self, changes: Mapping[str, Any] = {}) -> Recipe:
         """Return a recipe that reads and splits the data as the stages will."""

@@ -7,11 +7,13 @@ from typing import Any
 
 from fairlead.apps.align.survey import Kind
 
+JUDGE = "judge"
+"""The stage whose reward model only compares the other stages."""
+
 
 @dataclass(frozen=True, slots=True)
 class Stage:
     name: str
-    """The name of the stage, which is also that of its recipe."""
     reason: str
     settings: dict[str, Any] = field(default_factory=dict[str, Any])
     """Only a setting that names this stage overrides these."""
@@ -21,6 +23,10 @@ class Stage:
     """The keys of a pipeline that decide whether the stage runs, and whether its model is kept."""
     start: str | None = "sft"
     """The stage whose model it continues. If the plan has no such stage before it, it starts from the user's model."""
+
+    @property
+    def recipe(self) -> str:
+        return "reward" if self.name == JUDGE else self.name
 
 
 def build_reward_stage(kind: Kind, reason: str) -> Stage:

@@ -51,29 +51,19 @@ def settle_stage(stage: PipelineStage) -> Decision:
     if (decision := read_decision(stage.folder)) is not None:
         return decision
 
-    from fairlead.results.diagnostics.outcome import Result, read_verdict
-    from fairlead.results.diagnostics.runs import read_run
+    from fairlead.results.diagnostics.outcome import read_verdict
     from fairlead.results.diagnostics.user_metric import read_record
-    from fairlead.run.ending.evidence_files import load_findings
 
     run = stage.folder
-    grounds = load_findings(read_run(run)).grounds
-    is_unopposed = grounds.objective is Result.UNCONFIRMED and not grounds.is_doubted
-    decision = decide(read_verdict(run), read_likeness(run), read_record(run), has_unopposed_gain=is_unopposed)
+    decision = decide(read_verdict(run), read_likeness(run), read_record(run))
     RunDirectory(stage.folder).write_json(FILE_NAME, asdict(decision))
     return decision
 
 
-def decide(
-    verdict: Verdict, likeness: Likeness | None, metric: MetricRecord | None, *, has_unopposed_gain: bool = False
-) -> Decision:
+def decide(verdict: Verdict, likeness: Likeness | None, metric: MetricRecord | None) -> Decision:
     """Compare the responses of a stage with those of its start, by the user's metric or else by their likeness.
 
     Damage does not count here, because a later stage may remove it. The `result` stage passes over a damaged model.
-
-    Args:
-        has_unopposed_gain: whether the objective rose, on a file whose preference the likeness can hardly see, and
-            nothing in the responses speaks against that gain.
     """
     from fairlead.results.diagnostics.decision import GAINS
     from fairlead.results.diagnostics.likeness import rate_scores
@@ -97,10 +87,6 @@ def decide(
     comparison = compare_pairs(pairs)
     is_worse = comparison.after < comparison.before
     before, after = (format(each, ".0%" if is_share else ".3g") for each in (comparison.before, comparison.after))
-
-    if has_unopposed_gain and metric is None:
-        reason = f"Its objective rose. {subject} went from {before} to {after}, which says little for this file."
-        return Decision(is_better=True, is_worse=False, reason=reason, falls_short=True)
 
     # Only a test that a response passes or fails also says when the responses are good enough.
     level = "unknown"

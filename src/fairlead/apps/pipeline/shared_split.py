@@ -1,11 +1,13 @@
-"""Gives a stage the split of the stages that it builds on, even if a default has changed since those were trained.
+"""Gives a stage the split of the stages that it builds on, even if its seed differs or a default has changed since.
 
 Otherwise it could hold out prompts that they have trained on.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 from fairlead.apps.pipeline.spec import PipelineStage
 from fairlead.config.automatic import fill_pending, is_pending
@@ -20,24 +22,35 @@ _SAME_ROWS = ("path", "read_as", "limit", "eval_path")
 def follow_earlier_split(resolved: ResolvedRecipe, stage: PipelineStage) -> ResolvedRecipe:
     """Return the recipe with the `data.eval_fraction` of an earlier stage on the same rows, unless it has its own."""
     recipe = resolved.recipe
-    if recipe.data.read_as is None or resolved.is_chosen(_FRACTION) or recipe.common.eval_prompts:
-        return resolved
-    if (fraction := _find_earlier_fraction(resolved, stage)) is None:
+    earlier = next((stored for _, stored in _iter_earlier_runs(resolved, stage)), None)
+    if earlier is None or resolved.is_chosen(_FRACTION):
         return resolved
 
+    fraction = earlier["data"]["eval_fraction"]
     if is_pending(recipe, _FRACTION):
         return replace(resolved, recipe=fill_pending(recipe, {_FRACTION: fraction}))
     data = recipe.data.model_copy(update={"eval_fraction": fraction})
     return replace(resolved, recipe=recipe.model_copy(update={"data": data}))
 
 
-def _find_earlier_fraction(resolved: ResolvedRecipe, stage: PipelineStage) -> float | None:
-    own = resolved.as_dict()
+def find_earlier_heldout(resolved: ResolvedRecipe, stage: PipelineStage) -> list[str] | None:
+    """Return the hashes of the prompts that an earlier stage has held out, if the stage's own seed would not."""
+    recipe = resolved.recipe
+    for run, stored in _iter_earlier_runs(resolved, stage):
+        if stored["data"]["eval_fraction"] == recipe.data.eval_fraction and stored["seed"] != recipe.seed:
+            return run.read_manifest().get("heldout_prompts")
+    return None
+
+
+def _iter_earlier_runs(resolved: ResolvedRecipe, stage: PipelineStage) -> Iterator[tuple[RunDirectory, dict[str, Any]]]:
+    """Yield the runs that the stage refers to and that have split the same rows, each with its recipe."""
+    if resolved.recipe.data.read_as is None or resolved.recipe.common.eval_prompts:
+        return
+
+    own = resolved.as_dict()["data"]
     for run in (RunDirectory(stage.home / name) for name in stage.upstream):
         if not run.recipe.is_file():
             continue
-        earlier = run.read_recipe()
-        has_same_rows = all(earlier["data"].get(name) == own["data"][name] for name in _SAME_ROWS)
-        if has_same_rows and earlier["seed"] == own["seed"] and earlier["data"]["eval_fraction"]:
-            return earlier["data"]["eval_fraction"]
-    return None
+        stored = run.read_recipe()
+        if stored["data"]["eval_fraction"] and all(stored["data"].get(name) == own[name] for name in _SAME_ROWS):
+            yield run, stored

@@ -36,6 +36,7 @@ IF_FLAWED = "if_flawed"
 CONDITIONS = (IF_REWARD_WORKS, IF_REWARD_FAILS, IF_FALLS_SHORT, IF_FLAWED)
 """Keys that make a stage depend on what an earlier one has achieved."""
 KEEP_IF_BETTER = "keep_if_better"
+JUDGED_BY = "judged_by"
 RUN_NAMES = {"model", "evaluation", "metrics", "samples", "heldout", "alarms"}
 """Names that a run uses, which the stages of a pipeline with a `result` therefore cannot have."""
 OWN_KEYS = ("name", "directory", "seed", "stages")
@@ -81,6 +82,8 @@ class PipelineStage:
     condition: Condition | None = None
     keep_if_better: bool = False
     """Whether the pipeline passes over the stage's model unless it is better than its start."""
+    judged_by: str | None = None
+    """The earlier stage whose reward model scores the responses for that comparison."""
 
     @property
     def folder(self) -> Path:
@@ -349,6 +352,11 @@ def _parse_stage(
     keep_if_better = spec.pop(KEEP_IF_BETTER, False) if command == "train" else False
     if not isinstance(keep_if_better, bool):
         raise ConfigError(f"{location}: {KEEP_IF_BETTER}={keep_if_better!r} is invalid", hint="use true or false")
+    judged_by = None
+    if keep_if_better and JUDGED_BY in spec:
+        judged_by = _find_train_stage(JUDGED_BY, spec.pop(JUDGED_BY), scope, location).name
+        upstream[judged_by] = None
+
     settings: dict[str, Any] = {}
     for key, value in flatten(spec).items():
         settings[key] = _substitute(value, lookup)
@@ -371,7 +379,9 @@ def _parse_stage(
             f"{location}: run.* cannot be set inside a stage, because the run is named after the stage",
             hint="set name=... and directory=... to choose the pipeline's folder",
         )
-    return PipelineStage(name, command, subject, settings, tuple(upstream), home, number, condition, keep_if_better)
+    return PipelineStage(
+        name, command, subject, settings, tuple(upstream), home, number, condition, keep_if_better, judged_by
+    )
 
 
 def _pop_condition(spec: dict[str, Any], scope: _Scope, location: str) -> Condition | None:
@@ -381,13 +391,18 @@ def _pop_condition(spec: dict[str, Any], scope: _Scope, location: str) -> Condit
     if len(conditions) > 1:
         raise ConfigError(f"{location} has both {' and '.join(conditions)}", hint="keep one of them")
     ((key, name),) = conditions.items()
-    runs = {name: stage.name for name, stage in scope.earlier.items() if stage.verb == "train"}
-    if str(name) not in runs:
-        raise ConfigError(f"{location}: {key}={name!r} is not an earlier train stage", hint=suggest(str(name), runs))
-    if key in (IF_FALLS_SHORT, IF_FLAWED) and not scope.earlier[str(name)].keep_if_better:
+    stage = _find_train_stage(key, name, scope, location)
+    if key in (IF_FALLS_SHORT, IF_FLAWED) and not stage.keep_if_better:
         hint = f"add {KEEP_IF_BETTER}: true to {name}"
         raise ConfigError(f"{location}: {key}={name!r} names a stage whose responses are not measured", hint=hint)
-    return Condition(key, runs[str(name)])
+    return Condition(key, stage.name)
+
+
+def _find_train_stage(key: str, name: Any, scope: _Scope, location: str) -> PipelineStage:
+    runs = {name: stage for name, stage in scope.earlier.items() if stage.verb == "train"}
+    if str(name) not in runs:
+        raise ConfigError(f"{location}: {key}={name!r} is not an earlier train stage", hint=suggest(str(name), runs))
+    return runs[str(name)]
 
 
 def _resolve_runs(command: str, subject: Any, settings: dict[str, Any], scope: _Scope, location: str) -> list[str]:

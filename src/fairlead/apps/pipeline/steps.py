@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fairlead.apps.pipeline.markers import list_subject_runs, read_json
-from fairlead.apps.pipeline.shared_split import follow_earlier_split
+from fairlead.apps.pipeline.shared_split import find_earlier_heldout, follow_earlier_split
 from fairlead.apps.pipeline.spec import (
     BEGINNING,
     IF_FLAWED,
@@ -244,8 +244,19 @@ def _run_stage(resolved: ResolvedRecipe, stage: PipelineStage) -> None:
             was_estimated=_was_estimated(pipeline, stage),
             is_provisional=stage.keep_if_better and any(each.verb == "result" for each in pipeline.stages),
             num_compared=sum(each.keep_if_better for each in pipeline.stages),
+            judged_by=_find_working_judge(stage),
+            heldout_hashes=find_earlier_heldout(resolved, stage),
         )
         run_stage(resolved, inputs, folder=run.path)
+
+
+def _find_working_judge(stage: PipelineStage) -> str | None:
+    """A reward model that has learned only noise or length would favour the wrong responses."""
+    from fairlead.results.diagnostics.doubts import find_reward_failure
+
+    if stage.judged_by is None or find_reward_failure(stage.home / stage.judged_by):
+        return None
+    return stage.judged_by
 
 
 def _was_estimated(pipeline: Pipeline, present: PipelineStage) -> bool:

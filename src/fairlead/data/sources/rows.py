@@ -51,6 +51,8 @@ class Feedback:
     heldout: Sequence[Any]
     num_models: int
     """The number of models from which one is chosen with the held-out records."""
+    judged_by: str | None = None
+    """The stage of the run's pipeline whose reward model scores the responses. No policy trains against it."""
 
 
 @dataclass(slots=True)

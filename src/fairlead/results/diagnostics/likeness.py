@@ -2,6 +2,7 @@
 
 The score has two halves. The classifier of wording sees what the whole file prefers, such as a form or a tone. The
 agreement with the responses to the same prompt sees what is particular to that prompt, such as the right answer.
+If wording does not explain the file's labels, a reward model takes the place of the classifier.
 """
 
 from __future__ import annotations
@@ -55,16 +56,24 @@ class Likeness(TypedDict):
 
 
 def score_likeness(
-    examples: Sequence[Exchange], labels: Sequence[bool], models: Sequence[Sequence[Answer]]
+    examples: Sequence[Exchange],
+    labels: Sequence[bool],
+    models: Sequence[Sequence[Answer]],
+    judged: Sequence[float] | None = None,
 ) -> list[tuple[list[float], Level]]:
-    """Return for each of the ``models`` the likeness of its answers, from 0 to 1, and their level."""
+    """Return for each of the ``models`` the likeness of its answers, from 0 to 1, and their level.
+
+    ``judged`` has a reward model's scores of all answers. They can always rise further, so they give no level.
+    """
     is_good = np.array(labels)
     answers = [answer for model in models for answer in model]
     is_sound = np.array([each.is_sound for each in answers])
     scores = np.array(list(map(_measure_agreement, answers)))
     levels: list[Level] = ["unknown"] * len(models)
 
-    if (classified := _classify(examples, is_good, [each.exchange for each in answers])) is not None:
+    if judged is not None:
+        scores = (scores + judged) / 2
+    elif (classified := _classify(examples, is_good, [each.exchange for each in answers])) is not None:
         wording, best_level = classified
         scores = (scores + wording) / 2
         for index, own in enumerate(np.split(wording * is_sound, len(models))):

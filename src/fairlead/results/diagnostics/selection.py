@@ -19,7 +19,7 @@ SCALES = (0.75, 0.5, 0.25)
 """The shares of a damaged model's update that are tried if no earlier weights pass (Lin et al. 2024)."""
 
 Purpose = Literal["selection", "verdict"]
-Reason = Literal["", "damaged", "over-optimised", "worse"]
+Reason = Literal["", "damaged", "over-optimised", "no better"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +117,8 @@ def select(
         alternatives = [each for each in alternatives if each.step <= overoptimised_after]
     elif check is not None and check.assessment.damage:
         reason = "damaged"
-    elif Result.WORSE in (_judge_objective(evidence, last), check and check.judged_result):
-        reason = "worse"
+    elif _has_no_gain(evidence, last) or (check is not None and check.judged_result is Result.WORSE):
+        reason = "no better"
     else:
         return Selection(last, "", checks)
 
@@ -128,7 +128,7 @@ def select(
             continue
 
         # The starting model is preferable to weights that gain nothing over it.
-        if _judge_objective(evidence, candidate) in (Result.WORSE, Result.UNCHANGED):
+        if _has_no_gain(evidence, candidate):
             continue
 
         if not _is_clean(check_candidate(evidence, candidate, "selection")):
@@ -139,8 +139,8 @@ def select(
     return Selection(last, reason, checks)
 
 
-def _judge_objective(evidence: Evidence, candidate: Candidate) -> Result:
-    return judge_rows(evidence.evaluate(START), evidence.evaluate(candidate))
+def _has_no_gain(evidence: Evidence, candidate: Candidate) -> bool:
+    return judge_rows(evidence.evaluate(START), evidence.evaluate(candidate)) in (Result.WORSE, Result.UNCHANGED)
 
 
 def _is_clean(check: Check | None) -> bool:

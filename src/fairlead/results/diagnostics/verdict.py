@@ -121,7 +121,7 @@ def judge_likeness(run: Run, verdict: Verdict, likeness: Likeness, step: int) ->
     is_open = result in (Result.UNCHANGED, Result.TOO_LITTLE)
     if is_open and has_learned_preference and likeness["level_after"] == "unknown":
         result = Result.UNCONFIRMED
-        verdict.cause = "The training objective improved, but the wording of the file's responses cannot confirm that."
+        verdict.cause = "The training objective improved, but the responses cannot confirm that by themselves."
     elif has_learned and result is Result.UNCHANGED:
         verdict.cause = "The training objective improved, but the responses are not measurably more like the good ones."
         verdict.next = format_vote_command(run.path)

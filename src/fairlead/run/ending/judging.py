@@ -48,7 +48,8 @@ class VerdictWriter:
 
         # Weights that were chosen for their held-out score look better on those examples than they are.
         num_tried = 1
-        if saved.is_requested and candidate.step == saved.candidate.step:
+        is_chosen_for_score = selection.reason == "no better" and candidate != saved.candidate
+        if is_chosen_for_score or (saved.is_requested and candidate.step == saved.candidate.step):
             num_tried = max(1, len(evidence.rows) - 1)
 
         check = selection.checks.get(candidate)

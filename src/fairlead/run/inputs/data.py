@@ -137,6 +137,8 @@ class PythonInputs:
     """See `RunContext.is_provisional`."""
     num_compared: int = 0
     """The number of stages in the run's pipeline that are kept only if their responses are better."""
+    judged_by: str | None = None
+    """See `Feedback.judged_by`."""
 
 
 def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:
@@ -149,6 +151,7 @@ def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> Python
         interleaves_labels=manifest.get("interleaves_labels", not manifest),
         heldout_hashes=manifest.get("heldout_prompts", inputs.heldout_hashes),
         num_compared=manifest.get("num_compared", 0) if manifest else inputs.num_compared,
+        judged_by=manifest.get("judged_by") if manifest else inputs.judged_by,
     )
 
 
@@ -184,7 +187,7 @@ def load_splits(
 
     recipe, records, heldout, counts = _read_splits(recipe, read_type, given, progress)
     if given.num_compared and read_type in (Preference, Labelled):
-        counts["train"].feedback = Feedback(records, heldout[:MAX_RECORDS], given.num_compared)
+        counts["train"].feedback = Feedback(records, heldout[:MAX_RECORDS], given.num_compared, given.judged_by)
     if read_type is record:
         return recipe, records, heldout, counts
 

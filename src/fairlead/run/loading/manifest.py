@@ -222,6 +222,7 @@ def write_manifest(
             "guards_heldout": previous.get("guards_heldout", not previous),
             "interleaves_labels": previous.get("interleaves_labels", not previous),
             **({"num_compared": stage.feedback.num_models} if stage.feedback else {}),
+            **({"judged_by": stage.feedback.judged_by} if stage.feedback else {}),
             "seen_heldout": count_seen_heldout(stage),
             "heldout_prompts": previous.get("heldout_prompts", list(heldout_hashes)),
         },

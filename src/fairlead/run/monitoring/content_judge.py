@@ -9,6 +9,7 @@ from pathlib import Path
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
+from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, FairleadError, Interrupted, MemoryLimitError, describe_error
 from fairlead.models.loading.folders import list_chain
 from fairlead.models.loading.pretrained import read_config
@@ -98,31 +99,45 @@ class ContentJudge:
             contests = list(map(Contest, requests, map(_show_reply, ours), map(_show_reply, theirs)))
             return [result.win for result in self._pairwise(contests, progress=self._stage.progress)]
 
-        new, old = (self._reward(list(map(self._build_rollout, prompts, side))) for side in (ours, theirs))
+        renderer = self._stage.renderer
+        new, old = (self._reward(build_rollouts(renderer, prompts, side)) for side in (ours, theirs))
         wins = correctness([score - other for score, other in zip(new.values, old.values, strict=True)])
         unscored = {*new.missing, *old.missing}
         return [None if index in unscored else float(win) for index, win in enumerate(wins)]
 
     @cached_property
     def _reward(self) -> Reward:
-        stage = self._stage
-        assert stage.recipe.train.judge is not None
-        # The memory plan leaves this model out, because it reads only a few hundred responses after training.
-        while True:
-            try:
-                return open_reward(stage.recipe.train.judge, stage.renderer, device=stage.models.device)
-            except Exception as error:
-                if not is_out_of_memory(error):
-                    raise
-            if not release_optional_memory():
-                raise MemoryLimitError(
-                    "its reward model does not fit next to the policy; `fairlead evaluate` can apply it afterwards"
-                )
-            release_memory()
+        assert self._stage.recipe.train.judge is not None
+        return open_judging_reward(self._stage, self._stage.recipe.train.judge)
 
-    def _build_rollout(self, prompt: Prompt, response: ParsedResponse) -> Rollout:
-        ids = self._stage.renderer.sampled_ids(prompt, response.text, finished=response.finished)
-        return Rollout(prompt, tuple(response.prompt_tokens), ids, (), response.finished, response.text)
+
+def open_judging_reward(stage: RunContext, source: RewardLike) -> Reward:
+    """The memory plan leaves this model out, because it reads only a few hundred responses after training."""
+    while True:
+        try:
+            return open_reward(source, stage.renderer, device=stage.models.device)
+        except Exception as error:
+            if not is_out_of_memory(error):
+                raise
+        if not release_optional_memory():
+            raise MemoryLimitError(
+                "its reward model does not fit next to the policy; `fairlead evaluate` can apply it afterwards"
+            )
+        release_memory()
+
+
+def build_rollouts(renderer: Renderer, prompts: Sequence[Prompt], responses: Sequence[ParsedResponse]) -> list[Rollout]:
+    return [
+        build_rollout(renderer, prompt, each.prompt_tokens, each.text, finished=each.finished)
+        for prompt, each in zip(prompts, responses, strict=True)
+    ]
+
+
+def build_rollout(
+    renderer: Renderer, prompt: Prompt, prompt_ids: Sequence[int], text: str, *, finished: bool
+) -> Rollout:
+    ids = renderer.sampled_ids(prompt, text, finished=finished)
+    return Rollout(prompt, tuple(prompt_ids), ids, (), finished, text)
 
 
 def _show_reply(response: ParsedResponse) -> str:

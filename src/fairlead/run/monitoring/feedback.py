@@ -13,6 +13,7 @@ from fairlead.results.diagnostics.classifier import Exchange
 from fairlead.results.diagnostics.defects import MIN_SEVERITY, Norms, ParsedResponse, measure_defects
 from fairlead.results.diagnostics.likeness import Answer, Likeness, score_likeness
 from fairlead.results.diagnostics.scored_pairs import ScoredPair
+from fairlead.run.monitoring.feedback_judge import judge_responses
 from fairlead.types import Prompt
 
 FLAWS = ("unfinished", "repetitive", "empty")
@@ -49,7 +50,8 @@ def compare_with_feedback(
         [_build_answer(prompt, response, norms) for (_, prompt), response in zip(asked, side, strict=True)]
         for side in (old, new)
     ]
-    (old_scores, old_level), (new_scores, new_level) = score_likeness(examples, labels, models)
+    judged = judge_responses(stage, prompts, [side[decoding] for side in (before, after) for decoding in after])
+    (old_scores, old_level), (new_scores, new_level) = score_likeness(examples, labels, models, judged)
 
     pairs = [
         ScoredPair(
