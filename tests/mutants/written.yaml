@@ -1069,13 +1069,13 @@
 
 - name: the earliest sound candidate is selected
   file: results/diagnostics/selection.py
-  old: list(reversed(earlier))
-  new: list(earlier)
+  old: reverse=True
+  new: reverse=False
 
 - name: the last weights are left without evidence
   file: results/diagnostics/selection.py
-  old: 0)) == Result.IMPROVED]
-  new: 0)) != Result.WORSE]
+  old: elif _has_no_gain(evidence, last) or
+  new: elif True or
 
 - name: a damaged model is usable
   file: results/diagnostics/outcome.py
