@@ -371,8 +371,7 @@ class TrainSection(Section):
     rubric: TEXT}`, or a reward that the run does not train on.
     """
     select_model: Literal[False, "auto"] = "auto"
-    """With `auto`, the weights after each quarter of the run are kept for `fairlead salvage`. `false` saves that disk
-    space.
+    """With `auto`, the weights after each quarter of the run are kept to go back to. `false` saves that disk space.
 
     Only the checkpoints and weaker updates are then left to try.
     """

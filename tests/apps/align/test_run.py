@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from tests.apps.align.files import (
     write_rows,
 )
 from tests.end_to_end.scripted_runs import respond
+from tests.scripted import START, save_scripted_model
 from tests.tiny import build_tiny_base
 from typer.testing import CliRunner
 
@@ -27,6 +29,7 @@ import fairlead
 from fairlead.algorithms.shared.measurement.sampling import RunSampler
 from fairlead.apps.cli import app
 from fairlead.apps.pipeline import result as pipeline_result
+from fairlead.apps.pipeline.decisions import read_likeness
 from fairlead.apps.pipeline.run import _Execution
 from fairlead.apps.studio.runs import list_runs
 from fairlead.errors import ConfigError, FairleadError, Interrupted, MemoryLimitError, RunError
@@ -74,7 +77,10 @@ def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
 
     # The first line reaches from the given model to the delivered one, with the scores that have chosen that.
     sft, dpo = (RunDirectory(result.path / name).read_json("summary.json")["verdict"] for name in ("sft", "dpo"))
-    assert (result.verdict["before"], result.verdict["after"]) == (sft["before"], dpo["after"])
+    # The first comparison was clear after fewer prompts.
+    assert (
+        result.verdict["before"] == pytest.approx(sft["before"], abs=0.05) and result.verdict["after"] == dpo["after"]
+    )
     assert sft["after"] == dpo["before"]
     assert result.verdict["before"] < 0.4 and result.verdict["after"] > 0.8 and result.verdict["cause"] is None
     assert "align: improved" in Path("runs/align/report.html").read_text("utf-8")
@@ -97,12 +103,26 @@ def test_each_model_responds_to_the_held_out_prompts_once(monkeypatch):
     sampled = []
 
     def count(sampler, jobs, **options):
-        sampled.extend(job for job in jobs if "good" in job.prompts[0].columns)
+        sampled.extend((each.prompt, job.sampling.top_k) for job in jobs for each in job.prompts)
         return sample_together(sampler, jobs, **options)
 
     monkeypatch.setattr(RunSampler, "sample_together", count)
     assert align().summary["model_stage"] == "dpo"
-    assert [(len(job.prompts), job.sampling.top_k) for job in sampled] == [(20, 1), (20, 0)] * 3
+
+    # There are three models: the user's, and those of SFT and DPO.
+    pairs = read_likeness(Path("runs/align/dpo"))["pairs"]
+    counts = Counter(sampled)
+    assert {counts[pair["prompt"], int(pair["decoding"] == "greedy")] for pair in pairs} <= {2, 3}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rate", "num_prompts"), [(0.05, 16), (1e-9, 32)])
+def test_a_clear_comparison_ends_after_the_first_look(rate, num_prompts):
+    save_scripted_model(Path("cold"), {START: {COLD: 0.9, KIND: 0.1}})
+    flipped = {"chosen": COLD, "rejected": KIND}
+    rows = write_rows(Path("rows.jsonl"), lambda n: flipped if n % 12 == 0 else prefer_kind(n), count=200)
+    fairlead.align(LEARNS | IDLE | {"sft.optim.learning_rate": rate, "sft.train.steps": 12}, model="cold", data=rows)
+    assert len(read_likeness(Path("runs/align/sft"))["pairs"]) == 2 * num_prompts
 
 
 @pytest.mark.slow

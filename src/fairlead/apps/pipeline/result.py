@@ -17,10 +17,9 @@ from fairlead.errors import FairleadError, Interrupted, ModelError, TrainingErro
 from fairlead.results.diagnostics import damage, user_metric
 from fairlead.results.diagnostics.decision import Grounds
 from fairlead.results.diagnostics.evidence import Findings
-from fairlead.results.diagnostics.likeness import LIKENESS
 from fairlead.results.diagnostics.outcome import Result, Verdict, read_verdict
 from fairlead.results.diagnostics.runs import read_run
-from fairlead.results.diagnostics.scored_pairs import compare_pairs, join_pairs
+from fairlead.results.diagnostics.scored_pairs import join_pairs
 from fairlead.results.diagnostics.verdict import judge_likeness
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.afterwards.revision import add_measurement, point_commands_to
@@ -69,7 +68,7 @@ def _choose_model(runs: Sequence[Path], scratch: Path, *, repair: bool) -> Outco
             _record_damage(run, outcome.findings)
         elif outcome.model is not None:
             repaired = outcome  # It has lost some of its gain, so it must beat the next sound model again.
-        elif repaired is None or _get_score(outcome) >= _get_score(repaired):
+        elif repaired is None or not _scores_higher(repaired, outcome):
             return _warn_of_later_runs(outcome, runs, harmful)
         else:
             break
@@ -79,12 +78,18 @@ def _choose_model(runs: Sequence[Path], scratch: Path, *, repair: bool) -> Outco
     return keep_start(runs, harmful, scratch) or _combine(runs, runs)
 
 
-def _get_score(outcome: Outcome) -> float:
-    """Return the figure that stages are compared by: the user's metric, or else the likeness."""
-    if outcome.metric is not None and outcome.metric["pairs"]:
-        return compare_pairs(outcome.metric["pairs"]).after
-    figures = outcome.findings.sections.figures
-    return figures.after if figures is not None and figures.metric == LIKENESS else 0.0
+def _scores_higher(first: Outcome, second: Outcome) -> bool:
+    """Compare two models on the prompts that both have responded to."""
+    ours, theirs = _read_scores(first), _read_scores(second)
+    return sum(ours[key] - theirs[key] for key in ours if key in theirs) > 0
+
+
+def _read_scores(outcome: Outcome) -> dict[tuple[str, str], float]:
+    """Return the scores that stages are compared by: those of the user's metric, or else the likeness."""
+    likeness = outcome.responses.get("likeness") if outcome.responses else read_likeness(outcome.chain[-1])
+    record = outcome.metric or likeness
+    pairs = record["pairs"] if record else []
+    return {(pair["prompt_hash"], pair["decoding"]): pair["score_after"] for pair in pairs}
 
 
 def _list_harmful(runs: Sequence[Path]) -> dict[Path, Verdict]:

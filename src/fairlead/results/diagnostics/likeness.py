@@ -24,14 +24,16 @@ from fairlead.results.diagnostics.classifier import (
     score_responses,
 )
 from fairlead.results.diagnostics.heldout import split_auc
-from fairlead.results.diagnostics.scored_pairs import ScoredPair
-from fairlead.results.diagnostics.statistics import Numbers, Prompts, estimate_mean
+from fairlead.results.diagnostics.scored_pairs import ScoredPair, compare_pairs
+from fairlead.results.diagnostics.statistics import Numbers, Prompts, estimate_mean, find_direction
 
 LIKENESS = "likeness"
 MIN_LIKENESS_CHANGE = 0.02
 """A smaller change can be measurable if one word changes in every response, but it is no reason for a verdict."""
 MAX_SHARE_OF_FLAWS = 0.05
 """A further stage is not worth its time if it could correct no more than this share of the responses."""
+FIRST_LOOK_ALPHA = 0.001
+"""It is so small that ending after the first look hardly adds to the errors of the verdict."""
 
 Level = Literal["unknown", "poor", "good", "flawless"]
 """How good a model's responses are, which decides whether a further stage runs."""
@@ -53,6 +55,15 @@ class Likeness(TypedDict):
     pairs: list[ScoredPair]
     level_before: Level
     level_after: Level
+
+
+def is_settled(likeness: Likeness) -> bool:
+    """Return whether more prompts would change neither which model is better, nor whether a further stage runs."""
+    direction = find_direction(compare_pairs(likeness["pairs"], FIRST_LOOK_ALPHA).change)
+    level = likeness["level_after"] if direction > 0 else likeness["level_before"]
+
+    # A few responses can look flawless by luck, or poor because their interval is wide.
+    return direction != 0 and level in ("good", "unknown")
 
 
 def score_likeness(

@@ -186,7 +186,8 @@ def load_splits(
         )
 
     recipe, records, heldout, counts = _read_splits(recipe, read_type, given, progress)
-    if given.num_compared and read_type in (Preference, Labelled):
+    # The user's metric takes the place of the likeness, so the held-out prompts are not sampled for both.
+    if given.num_compared and recipe.train.metric is None and read_type in (Preference, Labelled):
         counts["train"].feedback = Feedback(records, heldout[:MAX_RECORDS], given.num_compared, given.judged_by)
     if read_type is record:
         return recipe, records, heldout, counts

@@ -28,7 +28,8 @@ from fairlead.types import Prompt, Sampling
 BUILTIN_LIMITS = {EVERYDAY: MAX_TOKENS, QUESTIONS: questions.MAX_ANSWER_TOKENS}
 """The sets of built-in prompts, and the length limits of their responses."""
 OTHER_SETS = (*BUILTIN_LIMITS, EARLIER)
-COMPARED_SETS = {"held-out greedy": GREEDY, "held-out sampled": SAMPLED}
+COMPARED_GREEDY = "held-out greedy"
+COMPARED_SETS = {COMPARED_GREEDY: GREEDY, "held-out sampled": SAMPLED}
 """The sets with all held-out prompts of a file of feedback, and how each is decoded. They are read for the likeness."""
 BUDGET_SHARE = 0.05
 """The first look grows for as long as it has at most this share of the tokens that the run has trained on."""
@@ -59,11 +60,8 @@ class CheckPrompts:
         self.heldout = baseline.select_prompts(list(map(add_answer, islice(stage.eval_records, MAX_RECORDS))))
         """The verdict's greedy set begins with these."""
 
-        self._compared = baseline.select_prompts(list_heldout_prompts(stage.feedback))[:limit] if stage.feedback else []
-        can_compare = len(self._compared) >= MIN_PROMPTS
-        self.compared_batches = [
-            Batch("verdict", name, 0, len(self._compared)) for name in COMPARED_SETS if can_compare
-        ]
+        compared = baseline.select_prompts(list_heldout_prompts(stage.feedback))[:limit] if stage.feedback else []
+        self._compared = compared if len(compared) >= MIN_PROMPTS else []
 
         candidates = self._list_candidates(limit)
         self.sets: dict[Purpose, dict[str, list[Prompt]]] = {
@@ -108,9 +106,17 @@ class CheckPrompts:
         step = total if name == QUESTIONS else FIRST_LOOK  # The answers are short, and are graded together.
         return [Batch(purpose, name, first, min(first + step, total)) for first in range(0, min(size, total), step)]
 
+    def list_compared(self, size: int = MAX_RECORDS) -> list[Batch]:
+        """Return the batches that contain the first ``size`` prompts of each of the `COMPARED_SETS`."""
+        total = len(self._compared)
+        starts = range(0, min(size, total), FIRST_LOOK)
+        return [
+            Batch("verdict", name, first, min(first + FIRST_LOOK, total)) for name in COMPARED_SETS for first in starts
+        ]
+
     def get(self, batch: Batch) -> list[Prompt]:
         if batch.name in COMPARED_SETS:
-            return self._compared
+            return self._compared[batch.first : batch.stop]
         return self.sets[batch.purpose][batch.name][batch.first : batch.stop]
 
     def build_job(self, batch: Batch) -> Job:
@@ -121,7 +127,7 @@ class CheckPrompts:
         if batch.name in COMPARED_SETS:  # PPO's own temperature would make it incomparable with the other stages.
             top_k = 1 if COMPARED_SETS[batch.name] == GREEDY else 0
             sampling = Sampling(self._baseline.sampling.max_new_tokens, top_k=top_k)
-            return Job(prompts, sampling, get_probe_key(self._stage), is_settled=_is_endless)
+            return Job(prompts, sampling, get_probe_key(self._stage), batch.first, is_settled=_is_endless)
 
         if batch.name == GREEDY:
             sampling = replace(self._baseline.sampling, top_k=1)

@@ -24,11 +24,18 @@ from fairlead.models.roles import Models
 from fairlead.results.diagnostics import questions
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SCORED, CheckRecord, Sets
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_measurement, fit_norms
-from fairlead.results.diagnostics.likeness import Likeness
+from fairlead.results.diagnostics.likeness import Likeness, is_settled
 from fairlead.results.diagnostics.sameness import resembles
 from fairlead.results.diagnostics.selection import START, Candidate, Purpose
 from fairlead.rollout.sampling.requests import Job
-from fairlead.run.monitoring.check_prompts import BUILTIN_LIMITS, COMPARED_SETS, OTHER_SETS, Batch, CheckPrompts
+from fairlead.run.monitoring.check_prompts import (
+    BUILTIN_LIMITS,
+    COMPARED_GREEDY,
+    COMPARED_SETS,
+    OTHER_SETS,
+    Batch,
+    CheckPrompts,
+)
 from fairlead.run.monitoring.content_judge import ContentJudge
 from fairlead.run.monitoring.feedback import compare_with_feedback
 from fairlead.run.monitoring.known_responses import KnownBatch, Side, read_known, store_known
@@ -111,14 +118,11 @@ class ResponseCheck:
                 for name in self.prompts.sets[purpose]
                 for batch in self.prompts.list_batches(purpose, name, self._first_look * num_looks.get(name, 1))
             ]
-            compared = self.prompts.compared_batches if purpose == "verdict" else []
+            compared = self.prompts.list_compared(self._first_look) if purpose == "verdict" else []
             self._sample_start([batch for batch in (*batches, *compared) if batch not in self._jobs])
 
-        missing = [batch for batch in (*batches, *compared) if batch not in responses]
-        known = self._find_known(candidate, missing)
-        responses |= {batch: each.responses for batch, each in known.items() if each.limit == self._get_limit(batch)}
-        with self._use_weights(candidate):
-            responses |= self._sample([batch for batch in missing if batch not in responses])
+        missing = [batch for batch in batches if batch not in responses]
+        self._sample_candidate(candidate, [*batches, *compared])
 
         # The starting model scores the responses of every model, so that the scores are comparable.
         num_scored = self._first_look * num_looks.get(SCORED, 1)
@@ -126,8 +130,9 @@ class ResponseCheck:
         with self._use_weights(START):
             self._score(scored, responses)
             record = self._build_record(candidate, purpose, batches)
-            if compared:
-                record["likeness"] = self._measure_likeness(candidate)
+        if compared:
+            record["likeness"] = self._find_likeness(candidate, compared)
+            compared = [batch for batch in self.prompts.list_compared() if batch in responses]
         record["known"] = self._store_known(candidate, [*batches, *compared])
 
         if self.judge is not None:
@@ -155,16 +160,31 @@ class ResponseCheck:
             record["omitted"] = self.prompts.omitted
         return record
 
-    def _measure_likeness(self, candidate: Candidate) -> Likeness:
-        if candidate not in self._likeness:
-            batches = self.prompts.compared_batches
-            before, after = (
-                {COMPARED_SETS[batch.name]: self.responses[each][batch] for batch in batches}
-                for each in (START, candidate)
-            )
-            prompts = self.prompts.get(batches[0])
-            self._likeness[candidate] = compare_with_feedback(self._stage, prompts, before, after, self._norms)
-        return self._likeness[candidate]
+    def _find_likeness(self, candidate: Candidate, first_look: Sequence[Batch]) -> Likeness:
+        """Read the remaining prompts only if the first ones leave a doubt. A GPU samples all of them in one batch."""
+        if candidate in self._likeness:
+            return self._likeness[candidate]
+
+        likeness = self._measure_likeness(candidate, first_look)
+        batches = self.prompts.list_compared()
+        if len(batches) > len(first_look) and not is_settled(likeness):
+            with self._use_weights(START):
+                self._sample_start([batch for batch in batches if batch not in self._jobs])
+            self._sample_candidate(candidate, batches)
+            likeness = self._measure_likeness(candidate, batches)
+        self._likeness[candidate] = likeness
+        return likeness
+
+    def _measure_likeness(self, candidate: Candidate, batches: Sequence[Batch]) -> Likeness:
+        def collect(model: Candidate) -> dict[str, list[ParsedResponse]]:
+            responses = self.responses[model]
+            return {
+                decoding: [each for batch in batches if batch.name == name for each in responses[batch]]
+                for name, decoding in COMPARED_SETS.items()
+            }
+
+        prompts = [each for batch in batches if batch.name == COMPARED_GREEDY for each in self.prompts.get(batch)]
+        return compare_with_feedback(self._stage, prompts, collect(START), collect(candidate), self._norms)
 
     def _get_limit(self, batch: Batch) -> int:
         return self._jobs[batch].sampling.max_new_tokens
@@ -221,7 +241,6 @@ class ResponseCheck:
         start = self.responses[START]
         self._jobs |= {batch: self.prompts.build_job(batch) for batch in batches}
         start |= {batch: baseline.sampled[batch.first : batch.stop] for batch in batches if batch.name == SAMPLED}
-        start |= self._sample([batch for batch in batches if batch.name == GREEDY])
 
         for batch, known in self._find_known(START, batches).items():
             if not is_cut_while_reasoning(known.responses, known.limit):  # Otherwise this run may have more room.
@@ -236,10 +255,38 @@ class ResponseCheck:
                 self._jobs[batch] = job
                 start[batch] = self._grade(batch, baseline.parse(rollouts))
 
+        self._complete(start, [batch for batch in batches if batch.name == GREEDY])
+
         if batches and isinstance(self._stage.settings, DistillationSettings):
             teacher = cast(RunContext[DistillationSettings], self._stage).once(Teacher)
             with teacher.use_as_policy() as models:
                 self._taught |= self._sample(batches, models)
+
+    def _sample_candidate(self, candidate: Candidate, batches: Sequence[Batch]) -> None:
+        responses = self.responses[candidate]
+        known = self._find_known(candidate, [batch for batch in batches if batch not in responses])
+        responses |= {batch: each.responses for batch, each in known.items() if each.limit == self._get_limit(batch)}
+        with self._use_weights(candidate):
+            self._complete(responses, batches)
+
+    def _complete(self, responses: _Responses, batches: Sequence[Batch]) -> None:
+        """Add the present weights' responses to the batches that lack them."""
+        missing = [batch for batch in batches if batch not in responses]
+
+        # The greedy set begins with the held-out prompts, which the likeness reads too.
+        twins = {batch: batch._replace(name=COMPARED_GREEDY) for batch in missing if batch.name == GREEDY}
+        twins = {
+            batch: twin
+            for batch, twin in twins.items()
+            if (twin in responses or twin in missing) and self._is_same_job(batch, twin)
+        }
+        responses |= self._sample([batch for batch in missing if batch not in twins])
+        responses |= {batch: self._grade(batch, responses[twin]) for batch, twin in twins.items()}
+
+    def _is_same_job(self, first: Batch, second: Batch) -> bool:
+        jobs = (self._jobs[first], self._jobs[second])
+        first_ids, second_ids = (self._stage.renderer.prompt_ids(job.prompts) for job in jobs)
+        return self._stage.toolbox is None and jobs[0].sampling == jobs[1].sampling and first_ids == second_ids
 
     def _sample(self, batches: Sequence[Batch], models: Models | None = None) -> _Responses:
         """Sample and grade the batches. All are sampled together, except for episodes with tools."""
