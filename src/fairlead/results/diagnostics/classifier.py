@@ -29,6 +29,7 @@ A weaker one has found only a small part of the preference, and a model can matc
 """
 
 Array = NDArray[np.float64]
+Shingles = NDArray[np.uint64]
 
 
 class Exchange(NamedTuple):
@@ -91,7 +92,7 @@ def _build_kernel(exchanges: Sequence[Exchange], num_examples: int) -> Array:
     subject = measure_cosines(prompts, num_examples)
 
     log_lengths = np.log1p([len(each.response) for each in exchanges])
-    overlaps = np.array([len({*own} & {*prompt}) / len(own) for own, prompt in zip(responses, prompts, strict=True)])
+    overlaps = np.array([_count_shared(own, prompt) / len(own) for own, prompt in zip(responses, prompts, strict=True)])
     shape = _measure_closeness(log_lengths, num_examples) * _measure_closeness(overlaps, num_examples)
 
     return 1 + wording * (1 + subject) + SHAPE_WEIGHT * shape
@@ -107,18 +108,18 @@ def _measure_closeness(values: Array, num_examples: int) -> Array:
     return np.exp(-(distances**2) / 2)
 
 
-def measure_cosines(texts: Sequence[list[bytes]], num_examples: int) -> Array:
+def measure_cosines(texts: Sequence[Shingles], num_examples: int) -> Array:
     from scipy.sparse import csr_array
 
-    columns: dict[bytes, int] = {}
-    rows = [[columns.setdefault(shingle, len(columns)) for shingle in text] for text in texts]
-    offsets = np.cumsum([0, *map(len, rows)])
-    presence = csr_array((np.ones(offsets[-1]), np.concatenate(rows), offsets))
+    _, columns = np.unique(np.concatenate(texts), return_inverse=True)
+    offsets = np.cumsum([0, *map(len, texts)])
+    presence = csr_array((np.ones(offsets[-1]), columns, offsets))
 
     # A shingle of a single example cannot carry over to a new response, and would only dilute the others.
     num_containing = presence[:num_examples].sum(axis=0)
     rarity = 1 + np.log((1 + num_examples) / (1 + num_containing))
     vectors = csr_array(presence * np.where(num_containing > 1, rarity, 0.0))
+    vectors.eliminate_zeros()
 
     norms = np.sqrt((vectors**2).sum(axis=1)).clip(min=1.0)
     products = (vectors @ vectors[:num_examples].T).toarray()
@@ -127,14 +128,21 @@ def measure_cosines(texts: Sequence[list[bytes]], num_examples: int) -> Array:
 
 def measure_overlap(text: str, other: str) -> float:
     """This is Dice's coefficient. A cosine would fall when a model rightly learns to be brief."""
-    first = set(list_shingles(text))
-    second = set(list_shingles(other))
-    return 2 * len(first & second) / (len(first) + len(second))
+    first = list_shingles(text)
+    second = list_shingles(other)
+    return 2 * _count_shared(first, second) / (len(first) + len(second))
 
 
-def list_shingles(text: str) -> list[bytes]:
+def _count_shared(first: Shingles, second: Shingles) -> int:
+    return len(np.intersect1d(first, second, assume_unique=True))
+
+
+def list_shingles(text: str) -> Shingles:
+    """Return the distinct byte sequences of a text, each packed into an integer."""
     encoded = f"\n{' '.join(text.casefold().split())}\n".encode(errors="replace")
     if len(encoded) > 2 * EDGE_BYTES:
         encoded = encoded[:EDGE_BYTES] + encoded[-EDGE_BYTES:]
-    shingles = (encoded[start : start + size] for size in SHINGLE_BYTES for start in range(len(encoded)))
-    return list(dict.fromkeys(shingles))
+
+    # Each window has the eight bytes from one position on, and a mask keeps the first few of them.
+    windows = np.ndarray(len(encoded), "<u8", encoded + bytes(8), strides=(1,))
+    return np.unique([windows & np.uint64(256**size - 1) for size in SHINGLE_BYTES])

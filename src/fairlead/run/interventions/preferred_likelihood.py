@@ -9,8 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fairlead.algorithms.shared.preferred import score_preferred
+from fairlead.data.disputes import is_explained_by_wording
 from fairlead.run.interventions.base import Calibration, Intervention, NotApplicableError, Setup
-from fairlead.types import Pass
+from fairlead.types import Pass, Preference
 
 MIN_START_LOSS = 0.7
 MAX_START_LOSS = 3.5
@@ -40,6 +41,11 @@ class PreferredLikelihood(Intervention):
         sums = stage.ranks.sums({"loss": local_loss, "tokens": sum(map(len, rows))})
         loss_per_token = sums["loss"] / max(1, sums["tokens"])
         start_loss = min(max(loss_per_token, MIN_START_LOSS), MAX_START_LOSS)
+
+        # If wording does not explain the labels, much of the preference's gradient is noise, which leads into loops.
+        has_pairs = isinstance(stage.records[0], Preference)
+        if start_loss > MIN_START_LOSS and has_pairs and not is_explained_by_wording(stage.records):
+            start_loss = MIN_START_LOSS
         return {"start_loss": round(start_loss, 2)}
 
     def describe(self) -> str:
