@@ -70,7 +70,7 @@ def _shorten_runs(request):
 
 
 def _patch_runs(patch):
-    patch.setattr("fairlead.run.loading.build.forecast", lambda *_, **__: ([], None))
+    patch.setattr("fairlead.run.loading.preparation.forecast", lambda *_, **__: ([], None))
     patch.setattr("fairlead.run.cost.show.forecast_run", lambda *_: None)
     patch.setattr("fairlead.run.monitoring.previews.SAMPLE_TOKENS", 8)
     patch.setattr("fairlead.run.ending.finish.can_check_responses", lambda stage: False)

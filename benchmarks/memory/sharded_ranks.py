@@ -16,7 +16,7 @@ import torch
 from benchmarks.memory.sharding import SPEED_RANKS, read_private_bytes
 
 import fairlead
-from fairlead.run.loading import build
+from fairlead.run.loading import preparation
 from fairlead.run.memory import sizes
 
 NOUNS = "cat dog sky sea car tea sun book road tree fish rain milk door bird snow".split()  # noqa: SIM905
@@ -29,7 +29,7 @@ LORA_RANK = 16
 def train_pairs(model: str, folder: str, adapter: str | None) -> dict[str, Any]:
     """Run DPO from loading to the verdict. The rows, and so the responses of the check, have only a few tokens."""
     planned: dict[str, Any] = {}
-    forecast = build.forecast
+    forecast = preparation.forecast
 
     def record(*args: Any, **kwargs: Any) -> Any:
         lines, plan = forecast(*args, **kwargs)
@@ -43,7 +43,7 @@ def train_pairs(model: str, folder: str, adapter: str | None) -> dict[str, Any]:
     settings = {"run.directory": folder, "model.adapter": adapter, "model.dtype": "float32", "train.shard": "full"}
     settings |= {"data.template": "plain", "data.max_length": 3, "data.eval_fraction": 0.25, "train.num_samples": 0}
     settings |= {"train.steps": 2, "train.batch_size": 4, "optim.learning_rate": 1e-6}
-    with mock.patch.object(build, "forecast", record):
+    with mock.patch.object(preparation, "forecast", record):
         verdict = fairlead.train("dpo", settings, model=model, data=pairs).summary["verdict"]
     return planned | {"is_checked": bool(verdict.get("responses"))}
 

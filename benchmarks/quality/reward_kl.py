@@ -39,7 +39,7 @@ from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import open_reward
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.inputs.data import PythonInputs, load_data
-from fairlead.run.loading.build import build_renderer
+from fairlead.run.inputs.rendering import build_renderer
 from fairlead.run.settings.resolve import resolve
 from fairlead.training.checkpoint import load_weights
 from fairlead.types import Prompt, Rollout

@@ -17,7 +17,6 @@ from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import MemoryLimitError, Terminated
 from fairlead.models.roles import Models
 from fairlead.rollout.sampling.slots import SlotCache
-from fairlead.run.loading import length_limit
 from fairlead.run.memory import sizes, trace
 from fairlead.trl import DPOConfig, DPOTrainer
 from fairlead.utils import devices
@@ -131,10 +130,8 @@ def test_a_forecast_that_is_wrong_by_a_factor_of_two_changes_no_result(
     assert_same_weights(train(base, "capped", algorithm), expected)
     output = capsys.readouterr().err
     assert bool(cap.failures) == (factor < 1)
-    assert output.count({"dpo": "out of memory in the trial", "grpo": "out of memory while sampling"}[algorithm]) == (
-        factor < 1
-    )
-    assert "out of memory in step" not in output  # The trial has found it.
+    place = {"dpo": "out of memory in step", "grpo": "out of memory while sampling"}[algorithm]
+    assert (place in output) == (factor < 1)
 
 
 @pytest.mark.slow
@@ -159,10 +156,9 @@ def test_a_step_goes_through_the_remedies_and_a_resumed_run_remembers_them(base,
     assert_same_weights(run, expected)
 
 
-def test_a_run_that_nothing_helps_ends_before_any_long_phase_with_a_command_that_fits(base, monkeypatch):
+def test_a_run_that_nothing_helps_ends_with_a_command_that_fits(base, monkeypatch):
     cap_memory(monkeypatch, 1.2 * MB, 0.5)
-    with monkeypatch.context() as patch, pytest.raises(MemoryLimitError, match="trial") as caught:
-        patch.setattr(reference, "measure", lambda *_: pytest.fail("the reference was computed first"))
+    with pytest.raises(MemoryLimitError, match="out of memory") as caught:
         train(base, "capped")
     program, verb, recipe, *settings = shlex.split(caught.value.hint.splitlines()[-1])
     assert (program, verb) == ("fairlead", "train")
@@ -190,17 +186,6 @@ def test_a_script_is_told_what_to_change_in_its_own_terms(base, monkeypatch):
     trainer = DPOTrainer(base, args=DPOConfig("out", use_cpu=True), train_dataset=PAIRS, peft_config=LoraConfig())
     with pytest.raises(MemoryLimitError, match=r"pass max_length=\d+"):
         trainer.train()
-
-
-@pytest.mark.slow
-def test_a_length_limit_that_fails_its_trial_is_not_adopted(base, monkeypatch):
-    monkeypatch.setattr(length_limit, "_measure_endings", lambda stage: (stage.settings.max_new_tokens / 1024, True))
-    monkeypatch.setattr(
-        "fairlead.run.train.plan_training", lambda stage, *_, **__: pytest.fail(f"{stage.settings.max_new_tokens}")
-    )
-    cap_memory(monkeypatch, 2.5 * MB, 0.1)
-    with pytest.raises(pytest.fail.Exception, match="512"):
-        fairlead.train("rloo", {"data.eval_fraction": 0}, model=base, data=PAIRS, reward=score)
 
 
 @pytest.mark.slow
@@ -237,12 +222,3 @@ def test_all_ranks_take_the_remedy_that_one_of_them_needs(base, tmp_path, monkey
     launch_ranks(2, tmp_path / "forks", lambda: str(train(base, "together", callbacks=steps.append)))
     assert read_state(Path("runs/together"), 3)["recovery"]["checkpointing"]
     assert_same_weights(Path("runs/together"), expected)
-
-
-@pytest.mark.slow
-def test_a_cpu_with_ample_memory_computes_gradients_only_for_its_steps(base, monkeypatch):
-    monkeypatch.setattr(
-        "fairlead.run.loading.memory_planner.MemoryPlanner._run_passes", lambda *_: pytest.fail("a trial was run")
-    )
-    recovery = read_state(train(base, "free"), 3)["recovery"]
-    assert recovery == {"checkpointing": False, "tiles": False, "offloading": False}

@@ -23,7 +23,7 @@ from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.report import build_report
 from fairlead.results.report.ending import format_run_summary
 from fairlead.run.afterwards.fork import fork
-from fairlead.run.inputs.automatic import preview_settings
+from fairlead.run.cost.preview import Planner
 from fairlead.run.settings.resolve import resolve
 
 PAIRS = [{"prompt": f"why {n}?", "chosen": " the fuse is loose", "rejected": f" {n * 7919}"} for n in range(120)]
@@ -96,7 +96,7 @@ def test_the_defaults_of_online_dpo_improve_the_model_over_several_seeds(train):
 
 def test_a_run_prints_and_stores_what_the_dry_run_shows(train, capsys):
     data = str(write_jsonl_rows(Path("pairs.jsonl"), PAIRS[:50]))
-    preview = preview_settings(resolve("sft", {"model.path": "model", "data.path": data})).recipe
+    preview = Planner().plan("sft", {"model.path": "model", "data.path": data}).recipe
     result = train("sft", data=data)
     stored = resolve(result.path / "recipe.yaml").recipe
     assert stored.auto == preview.auto and stored.train.steps == result.summary["steps"] == 30

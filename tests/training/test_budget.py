@@ -30,12 +30,6 @@ from fairlead.utils.devices import is_out_of_memory
 pytestmark = pytest.mark.whole_runs
 
 
-@pytest.fixture(autouse=True)
-def _skip_trial(monkeypatch):
-    """These tests are about a step that runs out of memory although the trial before training did not."""
-    monkeypatch.setattr("fairlead.run.loading.memory_planner.MemoryPlanner.try_largest_batch", lambda *_: None)
-
-
 def train_dpo(folder: Path, **overrides: Any) -> Path:
     run_settings = build_run_settings("dpo", folder, **{"model.scratch": SCRATCH, "data.eval_fraction": 0, **overrides})
     return fairlead.train({"algorithm": "dpo"}, run_settings, data=ROWS["dpo"]).path

@@ -54,29 +54,27 @@ def test_every_slow_phase_of_the_main_rank_is_announced(shard, tmp_path, monkeyp
     assert launch_ranks(2, tmp_path / "ranks", work) == ["finished"] * 2
 
 
-@pytest.mark.sample("step")
+@pytest.mark.sample("3")
 @pytest.mark.whole_runs
-@pytest.mark.parametrize("phase", ["trial", "step"])
-def test_the_same_command_continues_a_sharded_run_that_ran_out_of_memory(phase, tmp_path, monkeypatch):
+@pytest.mark.parametrize("step", [1, 3])
+def test_the_same_command_continues_a_sharded_run_that_ran_out_of_memory(step, tmp_path, monkeypatch):
     settings = {"train.shard": "full", "train.steps": 3, "train.batch_size": 8, "train.micro_batch_tokens": 256}
     train = make_train_fn("sft", tmp_path, **settings, **{"train.check_prompts": 0, "train.num_samples": 0})
     forward = Models.forward
 
     def limit_memory(models, batch, *args, **kwargs):
-        has_begun = phase == "trial" or (tmp_path / "sft/checkpoints/step-000002").is_dir()
+        has_begun = step == 1 or (tmp_path / "sft/checkpoints/step-000002").is_dir()
         if has_begun and torch.is_grad_enabled() and os.environ["RANK"] == "1" and batch.num_sequences > 2:
             raise torch.OutOfMemoryError("CUDA out of memory")
         return forward(models, batch, *args, **kwargs)
 
     monkeypatch.setattr(Models, "forward", limit_memory)
-    monkeypatch.setattr("fairlead.run.loading.memory_planner.AMPLE_FACTOR", float("inf"))
     failures = []
     while isinstance(result := launch_ranks(2, tmp_path / "ranks", train)[1], str) and len(failures) < 4:
         failures.append(result)
 
     assert result["status"] == "finished"
-    place = "the trial" if phase == "trial" else "step 3"
-    assert failures and all(place in each and "run the same command again" in each for each in failures)
+    assert failures and all(f"step {step}" in each and "run the same command again" in each for each in failures)
     assert [row["step"] for row in read_metrics(tmp_path / "sft") if row["step"]] == [1, 2, 3]
 
 

@@ -44,7 +44,7 @@ from fairlead.run.inputs.in_memory import (
 )
 from fairlead.run.inputs.preflight import require_packages
 from fairlead.run.loading import own_base
-from fairlead.run.loading.build import LoadedRun, PythonInputs, RunSetup, assemble, load_run
+from fairlead.run.loading.build import LoadedRun, PythonInputs, assemble, load_run
 from fairlead.run.loading.disk import describe_disk
 from fairlead.run.loading.handover import UserModel, release, take_adapter_weights
 from fairlead.run.loading.length_limit import make_room, raise_length_limit
@@ -56,6 +56,7 @@ from fairlead.run.loading.manifest import (
     restore_threads,
     write_manifest,
 )
+from fairlead.run.loading.preparation import RunSetup
 from fairlead.run.loading.restart import record_remedies
 from fairlead.run.loop.callbacks import Callback
 from fairlead.run.loop.evaluation import build_evaluation
@@ -278,7 +279,7 @@ def _list_notes(resolved: ResolvedRecipe, setup: RunSetup, loaded: LoadedRun, pr
 
 @contextlib.contextmanager
 def _fit_to_device(loaded: LoadedRun, resolved: ResolvedRecipe, setup: RunSetup) -> Iterator[RunContext]:
-    """Test a new run's memory plan, and yield the context with its final length limits.
+    """Yield the context with the run's final length limits.
 
     A lack of memory within the block is reported with a command that fits.
     """
@@ -294,8 +295,6 @@ def _fit_to_device(loaded: LoadedRun, resolved: ResolvedRecipe, setup: RunSetup)
 
     if not is_resumed:
         with memory.explain_failure(stage.recipe, stage.renderer):
-            with stage.phases.measure("loading"):
-                memory.try_largest_batch(stage)
             stage = raise_length_limit(stage, resolved, memory)
 
     with memory.explain_failure(stage.recipe, stage.renderer):

@@ -48,9 +48,9 @@ class Recovery:
     ) -> Result:
         """Return ``attempt(micro_batches)``. ``remake`` builds the micro-batches again for the present budget.
 
-        Step 0 is the trial before training. Raises MemoryLimitError if no remedy helps.
+        Raises MemoryLimitError if no remedy helps.
         """
-        place = f"step {step}" if step else "the trial of the largest micro-batch"
+        place = f"step {step}"
         initial_tokens = self.budget.tokens
         has_failed = False
         while True:

@@ -115,7 +115,7 @@ def test_an_added_and_a_removed_setting_move_no_trained_prompt_into_the_heldout_
         heldout.append(set(map(prompt_key, splits[2])))
         return splits
 
-    monkeypatch.setattr("fairlead.run.loading.build.load_splits", load_and_record)
+    monkeypatch.setattr("fairlead.run.loading.preparation.load_splits", load_and_record)
     with stop_after_step(1), pytest.raises(Interrupted):
         run_pipeline()
 

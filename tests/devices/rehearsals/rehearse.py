@@ -18,7 +18,7 @@ from fairlead.apps import cli
 from fairlead.config import Recipe
 from fairlead.models import image_inputs
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
-from fairlead.run.loading import build, disk, length_limit
+from fairlead.run.loading import build, disk, length_limit, preparation
 from fairlead.run.loading.memory_planner import MemoryPlanner
 from fairlead.run.loop.callbacks import Callbacks
 from fairlead.run.memory import sizes
@@ -125,7 +125,7 @@ def set_up(job, patch, num_rows):
     if job.has_servers:
         patch.setenv("SAMPLERS", FakeVllm("model/shrunken").url)
     if job.machine.num_gpus > 1:
-        forecast = build.forecast
+        forecast = preparation.forecast
         patch.setattr(
             build, "forecast", lambda *args, **kwargs: forecast(*args, **kwargs | {"num_ranks": job.machine.num_gpus})
         )
@@ -160,8 +160,7 @@ def plan_job(job):
 
     with pytest.MonkeyPatch.context() as patch:
         set_up(job, patch, PLANNED_ROWS)
-        patch.setattr(build, "count_rows", lambda *_: job.data.rows)
-        patch.setattr(MemoryPlanner, "try_largest_batch", lambda *_: None)
+        patch.setattr(preparation, "count_rows", lambda *_: job.data.rows)
         patch.setattr("fairlead.run.train.plan_training", stop)
         return run_on_machine(job, work)
 

@@ -14,7 +14,7 @@ from tests.scripted import save_scripted_model
 from tests.tiny import relative_error
 
 import fairlead
-from fairlead.run.loading import build
+from fairlead.run.loading import preparation
 
 pytestmark = [pytest.mark.whole_runs, pytest.mark.slow]
 
@@ -23,13 +23,13 @@ pytestmark = [pytest.mark.whole_runs, pytest.mark.slow]
 def test_a_run_that_does_not_fit_is_sharded_and_resumes_and_is_salvaged_on_its_shards(
     tmp_path, monkeypatch, gathers_layers
 ):
-    forecast = build.forecast
+    forecast = preparation.forecast
 
     def fit_only_shards(*args, **kwargs):
         lines, plan = forecast(*args, **kwargs | {"available": None})
         return lines, replace(plan, gathers_layers=gathers_layers) if plan.gathered else replace(plan, free=1)
 
-    monkeypatch.setattr(build, "forecast", fit_only_shards)
+    monkeypatch.setattr(preparation, "forecast", fit_only_shards)
     save_scripted_model(tmp_path / "base", MOSTLY_HELPS)
     with stop_after_step(5):
         launch_ranks(2, tmp_path / "stopped", lambda: train_to_decline(tmp_path).path)

@@ -11,7 +11,7 @@ from tests.tiny import build_tiny_base
 import fairlead
 from fairlead.config import ModelSection
 from fairlead.errors import ConfigError
-from fairlead.run.loading import build
+from fairlead.run.loading import build, preparation
 from fairlead.run.memory import sizes
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
 from fairlead.run.memory.meta import META, build_meta_base
@@ -48,12 +48,12 @@ def test_every_planned_model_packs_its_rows(path):
 
 
 def test_a_run_that_cannot_fit_on_its_gpu_stops_before_loading_and_names_settings(tmp_path, monkeypatch):
-    def forecast_for_gpu(*arguments, forecast=build.forecast, **options):
+    def forecast_for_gpu(*arguments, forecast=preparation.forecast, **options):
         lines, plan = forecast(*arguments, **options)
         return lines, replace(plan, device="cuda")
 
     scratch = rows.SCRATCH | {"hidden_size": 512, "num_layers": 2}  # It needs about 110 MB with AdamW.
-    monkeypatch.setattr(build, "forecast", forecast_for_gpu)
+    monkeypatch.setattr(preparation, "forecast", forecast_for_gpu)
     monkeypatch.setattr(sizes, "read_available_memory", lambda device: (95 * 10**6,) * 2)
     monkeypatch.setattr(build, "load_start", lambda *_, **__: pytest.fail("the weights were loaded"))
     base = build_tiny_base(**scratch)

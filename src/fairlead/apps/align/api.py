@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead.api import LoadedModel, load, write_rows
 from fairlead.apps.align.run import plan_alignment, run_plan
-from fairlead.apps.align.show import format_plan
+from fairlead.apps.align.show import cost_plan, format_plan
 from fairlead.errors import ConfigError
 from fairlead.results.report.ending import format_brief_summary
 from fairlead.run.arguments import KEYS, AgentFunction, Location, convert_paths, is_path_list, read_settings
+from fairlead.run.cost.gpus import read_planned_hardware
 from fairlead.run.ending.result import JudgedResult
 from fairlead.run.inputs.tokenizer import load_saved_tokenizer
 from fairlead.utils import messages
@@ -62,6 +63,7 @@ def align(
     agent: AgentFunction | None = None,
     method: str | None = None,
     dry_run: bool = False,
+    gpu: str | None = None,
     ranks: int = 1,
 ) -> AlignResult:
     """Choose the stages of RLHF from the data, run them, and judge the result. The same call resumes it.
@@ -80,11 +82,13 @@ def align(
         agent: a function `(row, base_url, api_key)` at the top level of a module or notebook, which plays each row.
         method: the algorithm that trains the model, such as `"dpo"`. By default, the data decide.
         dry_run: print the plan and return it, without training.
+        gpu: the card that a dry run plans for, such as `"H100"`. The default is this machine.
         ranks: the number of GPUs that train each stage together.
 
     Raises:
         FairleadError: for any problem that the user can fix. The message says how.
     """
+    hardware = read_planned_hardware(gpu, ranks, is_dry_run=dry_run)
     values = read_settings(settings)
     values |= {} if method is None else {"method": method}
     values |= {} if reward is None else {"reward": _name_functions(convert_paths(reward), ranks, "reward")}
@@ -95,12 +99,16 @@ def align(
         if value is not None:
             values[KEYS[name]] = _locate_input(name, convert_paths(value), tokenizer, store)
 
-    plan = plan_alignment(values)
-    messages.log(format_plan(plan, in_full=dry_run))
-    summary = {} if dry_run else run_plan(plan, ranks=ranks)
+    splits = {} if dry_run else None
+    plan = plan_alignment(values, splits)
     folder = Path(plan["directory"], plan["name"])
-    if summary:
-        messages.log(format_brief_summary(folder))
+    messages.log(format_plan(plan, with_commands=dry_run))
+    if dry_run:
+        messages.log(cost_plan(plan, hardware, splits)[1])
+        return AlignResult(folder, plan, summary={})
+
+    summary = run_plan(plan, ranks=ranks)
+    messages.log(format_brief_summary(folder))
     return AlignResult(folder, plan, summary)
 
 

@@ -24,7 +24,7 @@ from fairlead.config.resolve import load_recipe
 from fairlead.data.formats import RecordType
 from fairlead.data.sources import get_revision, has_revisions, pin_revision
 from fairlead.errors import ConfigError, DataError
-from fairlead.run.inputs.data import READ_TYPES, PythonInputs, load_splits
+from fairlead.run.inputs.data import READ_TYPES, PythonInputs, SplitCache, load_splits
 from fairlead.run.inputs.preflight import require_local_models
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, ShowProgress, no_progress
 
@@ -50,7 +50,9 @@ FILE_SETTINGS = tuple(
 """Shared settings that do not apply to a stage with a file of its own."""
 
 
-def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[str, Any]:
+def build_plan(
+    request: Request, progress: ShowProgress = no_progress, cache: SplitCache | None = None
+) -> dict[str, Any]:
     """Return the content of a pipeline file. Its section `about` explains the choices.
 
     Raises DataError if the data fit no plan or are too few, and ConfigError for settings that the plan cannot use.
@@ -70,7 +72,7 @@ def build_plan(request: Request, progress: ShowProgress = no_progress) -> dict[s
     if read_as := next((name for name, kind in READ_TYPES.items() if kind is record), None):
         shared["data.read_as"] = read_as
     recipe = request.build_recipe(shared)
-    split = read_split(recipe, record, progress)
+    split = read_split(recipe, record, progress, cache)
     notes += review_columns(recipe, split.columns, record, reward, answers if request.reward is None else None)
 
     # The model comes last, because reading its tokenizer needs the slow import of transformers.

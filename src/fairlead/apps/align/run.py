@@ -18,11 +18,12 @@ from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.report.ending import format_brief_summary
 from fairlead.results.tracking import ProgressLines, RunDirectory
 from fairlead.results.tracking.upgrade import upgrade_pipeline
+from fairlead.run.inputs.data import SplitCache
 from fairlead.run.settings.resolve import find_free_name
 from fairlead.utils import messages
 
 
-def plan_alignment(settings: Mapping[str, Any]) -> dict[str, Any]:
+def plan_alignment(settings: Mapping[str, Any], cache: SplitCache | None = None) -> dict[str, Any]:
     """Return the validated pipeline for the settings of `fairlead align`. This writes nothing and loads no weights."""
     try:
         settings = json.loads(json.dumps(settings))  # They are compared with those in the stored plan.
@@ -39,7 +40,7 @@ def plan_alignment(settings: Mapping[str, Any]) -> dict[str, Any]:
         if stored.get("about", {}).get("settings") == settings:  # A later version might plan it differently.
             return stored
 
-    plan = build_plan(request, ProgressLines(quiet=not request.build_recipe().tracking.console))
+    plan = build_plan(request, ProgressLines(quiet=not request.build_recipe().tracking.console), cache)
     plan["about"]["settings"] = settings
     resolve_stages(plan)
     return plan

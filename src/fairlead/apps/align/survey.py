@@ -34,7 +34,7 @@ from fairlead.images.locations import use_image_settings
 from fairlead.results.diagnostics.heldout import MIN_PER_LABEL
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.rollout.rewards.signatures import read_column
-from fairlead.run.inputs.data import PythonInputs, load_splits, prepare_data
+from fairlead.run.inputs.data import PythonInputs, SplitCache, load_splits, prepare_data
 from fairlead.run.settings.defaults import choose_heldout_size
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, ShowProgress
 
@@ -180,9 +180,9 @@ class Split:
     training: Sequence[Any]
 
 
-def read_split(recipe: Recipe, record: RecordType, progress: ShowProgress) -> Split:
+def read_split(recipe: Recipe, record: RecordType, progress: ShowProgress, cache: SplitCache | None = None) -> Split:
     """Read all rows, and describe them and their split. Raises DataError if they are too few to train and judge."""
-    _, training, heldout, counts = load_splits(recipe, record, PythonInputs(), progress)
+    _, training, heldout, counts = load_splits(recipe, record, PythonInputs(split_cache=cache), progress)
     if not any(each.prompt for each in islice(training, NUM_DETECTION_ROWS)):
         raise DataError(
             f"the rows of {recipe.data.path} have no prompts, so there is nothing for the model to respond to",

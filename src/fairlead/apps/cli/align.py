@@ -10,7 +10,8 @@ import typer
 import yaml
 
 from fairlead.apps.cli.finished import RequireGain, refuse_without_gain
-from fairlead.apps.cli.output import AsJson, Ranks, Verbose, print_result
+from fairlead.apps.cli.output import AsJson, GpuName, Ranks, Verbose, print_result
+from fairlead.run.cost.gpus import read_planned_hardware
 from fairlead.run.start import freeze_imports
 from fairlead.utils import messages
 from fairlead.utils.files import refuse_overwrite
@@ -26,6 +27,7 @@ def align(
         ),
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the plan without training.")] = False,
+    gpu: GpuName = None,
     save_plan: Annotated[
         Path | None, typer.Option(help="Also write the plan to this file, to edit it and run it as a pipeline.")
     ] = None,
@@ -39,23 +41,26 @@ def align(
     The data decide the stages. The result is a run with one verdict and one report. The same command resumes it.
     """
     from fairlead.apps.align.run import plan_alignment, run_plan
-    from fairlead.apps.align.show import describe_plan, format_plan
+    from fairlead.apps.align.show import cost_plan, describe_plan, format_plan
     from fairlead.config.files import parse_override
     from fairlead.results.tracking import RunDirectory
 
     messages.show_details(verbose)
+    hardware = read_planned_hardware(gpu, ranks, is_dry_run=dry_run)
+    splits = {} if dry_run else None
     with freeze_imports():  # The plan reads the data first, and then imports transformers for the tokenizer.
-        plan = plan_alignment(dict(map(parse_override, settings or [])))
+        plan = plan_alignment(dict(map(parse_override, settings or [])), splits)
     if save_plan is not None:
         text = yaml.safe_dump(plan, sort_keys=False, allow_unicode=True)
         refuse_overwrite(save_plan, "--save-plan", is_own=lambda path: path.read_bytes() == text.encode())
         RunDirectory(save_plan.parent).write_text(save_plan.name, text)
     if dry_run:
-        text = messages.wrap(format_plan(plan, in_full=True), sys.stdout)
-        print_result(describe_plan(plan) | {"pipeline": plan}, as_json, text)
+        costs, table = cost_plan(plan, hardware, splits)
+        text = messages.wrap(format_plan(plan, with_commands=True, with_objectives=verbose), sys.stdout)
+        print_result(describe_plan(plan) | {"costs": costs, "pipeline": plan}, as_json, f"{text}\n\n{table}")
         return
 
-    messages.log(f"{format_plan(plan, in_full=verbose)}\n")
+    messages.log(f"{format_plan(plan, with_commands=verbose, with_objectives=verbose)}\n")
     summary = run_plan(plan, ranks=ranks)
     print_pipeline(Path(plan["directory"], plan["name"]), summary, as_json, is_brief=not verbose)
     if require_gain:

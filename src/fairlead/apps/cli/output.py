@@ -20,6 +20,9 @@ Settings = Annotated[
     list[str] | None, typer.Argument(metavar="KEY=VALUE", help="Settings to override, for example seed=1.")
 ]
 RunFolder = Annotated[Path, typer.Argument(help="A run directory.")]
+GpuName = Annotated[
+    str | None, typer.Option("--gpu", help="Make the plan for this card, such as H100, A100, RTX4090, L4 or T4.")
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Ranks = Annotated[int, typer.Option(min=1, help="Number of GPUs that train each stage together.")]
 Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Also show the details that go to train.log.")]

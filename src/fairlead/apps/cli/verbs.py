@@ -9,6 +9,7 @@ import re
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -21,6 +22,7 @@ from fairlead.apps.cli.docs import docs, recipes
 from fairlead.apps.cli.finished import RequireGain, check, refuse_without_gain, salvage
 from fairlead.apps.cli.output import (
     AsJson,
+    GpuName,
     Ranks,
     RunFolder,
     Seed,
@@ -35,6 +37,7 @@ from fairlead.apps.cli.output import (
 from fairlead.apps.cli.samples import episodes, evaluate, generate, label, report, score, select
 from fairlead.apps.cli.trained import chat, compare, export, merge, push, serve, studio
 from fairlead.errors import ConfigError, FairleadError
+from fairlead.run.cost.gpus import Hardware, read_planned_hardware
 from fairlead.run.start import import_trainer
 from fairlead.utils import messages, system
 from fairlead.utils.credentials import mask_urls
@@ -71,7 +74,10 @@ def _options(
 def train(
     recipe: RecipeName,
     settings: Settings = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the resolved recipe without training.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print the settings and the plan without training.")
+    ] = False,
+    gpu: GpuName = None,
     require_gain: RequireGain = False,
     as_json: AsJson = False,
     verbose: Verbose = False,
@@ -85,10 +91,9 @@ def train(
 
     messages.show_details(verbose)
     resolved = resolve(recipe, settings or [])
+    hardware = read_planned_hardware(gpu, is_dry_run=dry_run)
     if dry_run:
-        from fairlead.run.inputs.automatic import preview_settings
-
-        print_resolved(preview_settings(resolved), as_json)
+        _preview_run(recipe, settings or [], hardware, as_json)
         return
     path, _ = locate_run(resolved)  # Mistakes are reported before the slow import of torch.
     require_packages(resolved.recipe)
@@ -101,6 +106,29 @@ def train(
     _print_run(result, as_json)
     if require_gain:
         refuse_without_gain(result.summary)
+
+
+def _preview_run(recipe: str, settings: list[str], hardware: Hardware, as_json: bool) -> None:
+    """The plan follows the settings on stderr, because scripts read each line of stdout as a setting."""
+    from fairlead.config.automatic import chosen_values, replace_chosen
+    from fairlead.config.files import parse_override
+    from fairlead.run.settings.resolve import resolve
+
+    resolved = resolve(recipe, settings)
+    if resolved.recipe.model.path is None and resolved.recipe.model.scratch is None:
+        print_resolved(resolved, as_json)
+        return
+
+    import_trainer()
+    from fairlead.run.cost.preview import Planner
+    from fairlead.run.cost.table import format_plans
+
+    plan = Planner(hardware).plan(recipe, dict(map(parse_override, settings)))
+    chosen = chosen_values(plan.recipe)
+    origins = {**resolved.origins, **dict.fromkeys(chosen, "automatic")}
+    print_resolved(replace(resolved, recipe=replace_chosen(resolved.recipe, chosen), origins=origins), as_json)
+    sys.stdout.flush()
+    print(f"\n{format_plans([plan], hardware)}", file=sys.stderr)
 
 
 def resume(
@@ -233,11 +261,15 @@ def inspect(
     rows: Annotated[int, typer.Option(min=0, help="Number of records to show as the model sees them.")] = 3,
     model_only: Annotated[bool, typer.Option("--model-only", help="Inspect only the model.")] = False,
     data_only: Annotated[bool, typer.Option("--data-only", help="Inspect only the data.")] = False,
+    gpu: GpuName = None,
     memory: Annotated[str | None, typer.Option(help="Plan for a GPU of this size, such as 24GB.")] = None,
     gpus: Annotated[int, typer.Option(min=1, help="Plan for one of this many processes.")] = 1,
     as_json: AsJson = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Also show the modules, and what takes the memory.")
+    ] = False,
 ) -> None:
-    """Show how data are read and how much memory a run needs."""
+    """Show how data are read, and how much memory, disk space and time a run needs."""
     from fairlead.apps.inspection import inspect as run
     from fairlead.data.stats.show import print_inspection, print_sections, write_page
 
@@ -250,6 +282,7 @@ def inspect(
         settings or [],
         kind=kind,
         rows=rows,
+        gpu=gpu,
         memory=memory,
         gpus=gpus,
         with_model=not data_only,
@@ -264,10 +297,14 @@ def inspect(
         return
     for warning in result.warnings:
         messages.warn(f"warning: {warning}")
-    if result.plan is not None:
-        from fairlead.run.memory.show import build_sections
+    if result.stages:
+        from fairlead.run.cost.table import format_plans
+        from fairlead.run.memory.show import build_sections, summary
 
-        print_sections(target, build_sections(result.plan))
+        for stage in result.stages if verbose else ():
+            print_sections(target if len(result.stages) == 1 else stage.name, build_sections(stage.memory))
+        model_lines = [] if verbose else summary(result.stages[0].memory)[:2]
+        print_result(None, False, "\n".join([*model_lines, "", format_plans(result.stages, result.hardware), ""]))
     if result.data is not None:
         print_inspection(result.data)
 

@@ -1,25 +1,20 @@
-"""Plans the memory of a recipe or of training a model, for `fairlead inspect`."""
+"""Plans a recipe, a pipeline or the training of a model, for `fairlead inspect`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Any
 
 from fairlead.algorithms import find
 from fairlead.apps.inspection.records import inspect_records
-from fairlead.config import Recipe
-from fairlead.config.files import list_builtin_files
+from fairlead.apps.pipeline.preview import plan_stages
+from fairlead.apps.pipeline.spec import read_pipeline
+from fairlead.config.files import parse_override
 from fairlead.config.length_limits import is_length_automatic
-from fairlead.config.resolve import ResolvedRecipe
 from fairlead.data.stats.show import Inspection
 from fairlead.errors import ConfigError
-from fairlead.rollout.rewards import model_paths
-from fairlead.run.loading.roles import build_models
-from fairlead.run.memory.fit import with_trials
-from fairlead.run.memory.meta import find_bundled_config
-from fairlead.run.memory.plan import Plan, plan_run
-from fairlead.run.settings.inherit import fetch_config
+from fairlead.run.cost.gpus import Hardware
+from fairlead.run.cost.preview import Planner, StagePlan
 from fairlead.run.settings.resolve import resolve
 
 
@@ -30,76 +25,36 @@ def inspect_recipe(
     rows: int,
     with_model: bool,
     with_data: bool,
-    gpu: int | None = None,
-    num_gpus: int = 1,
-) -> tuple[Plan | None, Inspection | None, tuple[str, ...]]:
-    """Return a recipe's memory plan, its data statistics, and warnings about its settings.
-
-    The plan is None if there is no model, and the statistics are None if there is no data.
-    """
-    if not Path(target).exists() and target in list_builtin_files("pipeline"):
-        raise ConfigError(
-            f"{target} is a pipeline, which cannot be inspected as a whole",
-            hint="inspect the recipe or the data of one of its stages",
-        )
+    hardware: Hardware,
+) -> tuple[list[StagePlan], Inspection | None, tuple[str, ...]]:
+    """Return a recipe's plan if it has a model, its statistics if it has data, and warnings about its settings."""
     resolved = resolve(target, settings)
-    if with_model and find_bundled_config(resolved.recipe.model.path) is None:
-        fetch_config(resolved.recipe.model.path)  # The plan's settings follow from it.
     recipe = resolved.recipe
-    algorithm = find(recipe.algorithm)
+    is_summarised = with_data and hardware.gpu_bytes is None
     has_model = (recipe.model.path or recipe.model.scratch) is not None
-    if not has_model and not with_data:
+    if not has_model and not is_summarised:
         raise ConfigError("there is no model to inspect", hint="set model.path=DIR, or model.scratch for a new model")
-    with_model = with_model and has_model
+
+    stages: list[StagePlan] = []
+    if with_model and has_model:
+        stages.append(Planner(hardware, reads_data=with_data).plan(target, dict(map(parse_override, settings))))
+
     data = None
-    renderer = None
-    if with_data and (recipe.data.path is not None or not with_model):
-        kind = record or algorithm.record(recipe.settings)
-        data, renderer = inspect_records(target, recipe, kind, rows, derives_length=is_length_automatic(resolved))
-    if not with_model:
-        return None, data, resolved.warnings
-    overrides, notes = _handle_missing_stages(resolved)
-    if renderer is not None and renderer.max_length > recipe.data.max_length:
-        overrides.append(f"data.max_length={renderer.max_length}")
-        notes.append(f"a run raises data.max_length to {renderer.max_length} for these records, if memory allows")
-    plan = _plan(
-        target,
-        [*settings, *overrides],
-        tokenizer=None if renderer is None else renderer.tokenizer,
-        gpu=gpu,
-        num_ranks=num_gpus,
-    )
-    return plan, data, (*resolved.warnings, *notes)
+    if is_summarised and (recipe.data.path is not None or not stages):
+        kind = record or find(recipe.algorithm).record(recipe.settings)
+        data = inspect_records(target, recipe, kind, rows, derives_length=is_length_automatic(resolved))
+    return stages, data, resolved.warnings
 
 
-def inspect_model(path: str, settings: Sequence[str], gpu: int | None = None, num_gpus: int = 1) -> Plan:
-    """Return the memory plan for training a model. The algorithm is SFT unless ``settings`` choose another."""
-    return _plan({"algorithm": "sft", "model": {"path": path}}, settings, gpu=gpu, num_ranks=num_gpus)
+def inspect_pipeline(target: str, settings: Sequence[str], hardware: Hardware, *, with_data: bool) -> list[StagePlan]:
+    stages = plan_stages(read_pipeline(target, settings), Planner(hardware, reads_data=with_data))
+    if not stages:
+        raise ConfigError(f"{target} has no stage that trains", hint="`fairlead pipeline --dry-run` lists its stages")
+    return stages
 
 
-def _plan(source: str | Mapping[str, Any], settings: Sequence[str], **options: Any) -> Plan:
-    def plan_with(extra_settings: Sequence[str] = ()) -> tuple[Recipe, Plan]:
-        recipe = resolve(source, [*settings, *extra_settings]).recipe
-        return recipe, plan_run(recipe, find(recipe.algorithm), build_models, **options)
-
-    recipe, plan = plan_with()
-    return with_trials(plan, recipe, plan_with)
-
-
-def _handle_missing_stages(resolved: ResolvedRecipe) -> tuple[list[str], list[str]]:
-    """Return overrides and notes for models that a built-in recipe expects from stages that have not run yet.
-
-    A missing reward model is removed from the plan, and a missing policy is planned from a bundled configuration.
-    """
-    recipe = resolved.recipe
-    key = f"{resolved.section}.reward"
-    settings = list[str]()
-    notes = list[str]()
-    if (shape := find_bundled_config(recipe.model.path)) not in (None, recipe.model.path):
-        notes.append(f"model.path={recipe.model.path} is planned from the bundled configuration {shape}")
-    rewards = model_paths(find(recipe.algorithm).inputs(recipe.settings).rewards.get("reward"))
-    missing = [path for path in rewards if not Path(path).exists() and find_bundled_config(path) is None]
-    if missing and not resolved.is_chosen(key):
-        settings.append(f"{key}=null")
-        notes.append(f"{key}={missing[0]} does not exist yet, so the plan does not include it")
-    return settings, notes
+def inspect_model(path: str, settings: Sequence[str], hardware: Hardware) -> StagePlan:
+    """Return the plan for training a model. The algorithm is SFT unless ``settings`` choose another."""
+    values = dict(map(parse_override, settings))
+    planner = Planner(hardware, reads_data="data.path" in values)
+    return planner.plan({"algorithm": "sft", "model": {"path": path}}, values)

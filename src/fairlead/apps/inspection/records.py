@@ -6,7 +6,7 @@ import json
 import math
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
@@ -24,9 +24,6 @@ from fairlead.images.problems import collect_problems
 from fairlead.results.tracking.progress import ProgressLines
 from fairlead.run.inputs.data import PythonInputs, load_data, prepare_data
 
-if TYPE_CHECKING:
-    from fairlead.data.rendering.render import Renderer
-
 SCORES = ("chosen_score", "rejected_score")
 """Columns of a prepared data set that are shown as histograms."""
 PREPARED = {
@@ -42,8 +39,8 @@ PREPARED = {
 
 def inspect_records(
     target: str, recipe: Recipe, record: type[Any], rows: int, *, derives_length: bool = False
-) -> tuple[Inspection, Renderer | None]:
-    """Return the statistics of a recipe's records with ``rows`` examples, and the renderer if there is a tokenizer."""
+) -> Inspection:
+    """Return the statistics of a recipe's records with ``rows`` examples."""
     recipe = prepare_data(recipe, PythonInputs())
     records, held_out, counts = load_data(recipe, record, PythonInputs(), ProgressLines())
     model = recipe.model
@@ -60,7 +57,7 @@ def inspect_records(
         scores=_read_scores(recipe, get_kind_name(record)),
         tokenizer=model.tokenizer or model.path or ("trained on these records" if renderer else None),
     )
-    inspection = Inspection(
+    return Inspection(
         target,
         counts["train"],
         measures,
@@ -69,7 +66,6 @@ def inspect_records(
         others=tuple(get_kind_name(other) for other in get_target_types(record)[1:]),
         unused=tuple(use.name for use in counts["train"].columns if use.role in (UNUSED, IGNORED)),
     )
-    return inspection, renderer
 
 
 def detect_record_kind(recipe: Recipe) -> str:

@@ -11,9 +11,8 @@ from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer
 from fairlead.run.inputs.data_length import list_length_limits, read_context_length
-from fairlead.run.inputs.rendering import choose_template, restore_rendered_prompts
+from fairlead.run.inputs.rendering import build_renderer, choose_template, restore_rendered_prompts
 from fairlead.run.inputs.tokenizer import iter_tokenizer_texts
-from fairlead.run.loading.build import build_renderer
 
 
 def load_renderer(

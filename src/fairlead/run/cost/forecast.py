@@ -105,7 +105,7 @@ def forecast_run(stage: RunContext, requested: Recipe, later_stages: Sequence[La
 def _measure(stage: RunContext, requested: Recipe, later_stages: Sequence[LaterStage]) -> Forecast:
     models = stage.models
     ranks = stage.ranks
-    own = Workload(stage.folder.name, Job(stage.recipe, stage.objects), _measure_data(stage), requested)
+    own = Workload(stage.folder.name, Job(stage.recipe, stage.objects), measure_data(stage), requested)
     comparable = [each for each in later_stages if each.has_same_inputs]
     workloads = [own, *(_build_later_workload(stage, own.data, each) for each in comparable)]
     unknown_stages = [each.name for each in later_stages if not each.has_same_inputs]
@@ -136,7 +136,7 @@ def _take_sample[T](items: Sequence[T]) -> list[T]:
     return [items[index] for index in range(0, len(items), max(1, len(items) // SAMPLE_SIZE))]
 
 
-def _measure_data(stage: RunContext) -> DataSize:
+def measure_data(stage: RunContext) -> DataSize:
     """Responses that have yet to be sampled count with their length limit."""
     recipe = stage.recipe
     renderer = stage.renderer

@@ -16,6 +16,7 @@ from fairlead.run.cost.cheaper import LONG_SECONDS, list_cheaper_choices
 from fairlead.run.cost.forecast import SHORT_SECONDS, Forecast, forecast_run
 from fairlead.run.cost.work import Duration
 from fairlead.run.inputs.data import PythonInputs
+from fairlead.run.interventions.catalog import Job
 from fairlead.training.checkpoint import list_kept_steps
 from fairlead.utils import messages
 
@@ -105,6 +106,11 @@ def describe_forecast(forecast: Forecast, caller: Caller, finished_steps: int | 
 def _list_omitted(forecast: Forecast) -> list[str]:
     """Return the parts of the run that the estimate does not include."""
     job = next((each.job for each in forecast.workloads if each.is_online), forecast.workloads[0].job)
+    return [*list_uncounted(job), *(f"the stage {name}" for name in forecast.unknown_stages)]
+
+
+def list_uncounted(job: Job) -> list[str]:
+    """Return the parts of a stage whose time is unknown."""
     common = job.recipe.common
     has_tools = any(job.objects.get(name) or getattr(job.recipe.settings, name, None) for name in EPISODE_SETTINGS)
     omitted = {
@@ -115,8 +121,7 @@ def _list_omitted(forecast: Forecast) -> list[str]:
         "any waiting for the servers": bool(job.recipe.vllm_servers),
         "the teacher": common.teacher is not None,
     }
-    stages = [f"the stage {name}" for name in forecast.unknown_stages]
-    return [name for name, applies in omitted.items() if applies] + stages
+    return [name for name, applies in omitted.items() if applies]
 
 
 def _suggest_cheaper(forecast: Forecast, caller: Caller) -> str:

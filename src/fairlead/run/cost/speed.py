@@ -39,6 +39,10 @@ class Speed:
     """For one token's log-probability."""
     step: float
     """For a decoding step, in addition to the time of its tokens."""
+    key: float = 0.0
+    """For reading the cached keys and values of one earlier token while decoding."""
+    update: float = 0.0
+    """For an optimizer step, in addition to the time of its tokens."""
 
     def time_pass(self, prompt_tokens: float, response_tokens: float) -> float:
         return prompt_tokens * self.body + response_tokens * (self.body + self.head)

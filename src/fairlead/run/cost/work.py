@@ -11,6 +11,7 @@ from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
 from fairlead.algorithms.shared.offline.reference import MAX_PRECOMPUTED
 from fairlead.algorithms.shared.preferred import NUM_SCORED
+from fairlead.config import Recipe
 from fairlead.results.diagnostics.damage import FIRST_LOOK
 from fairlead.results.diagnostics.questions import MAX_ANSWER_TOKENS
 from fairlead.run.cost.speed import Speed
@@ -70,6 +71,20 @@ def estimate_duration(job: Job, data: DataSize, machine: Machine) -> Duration:
     return _Estimate(job, data, machine).add_up()
 
 
+def count_tokens(recipe: Recipe, data: DataSize) -> int:
+    """Return the tokens of the rows that a run trains on, or of all the prompts and responses of its rounds."""
+    num_steps = math.ceil(count_steps(recipe, data.num_rows))
+    if recipe.common.rollout_size is None:
+        epoch_steps = math.ceil(data.num_rows / recipe.train.batch_size)
+        num_rows = num_steps / epoch_steps * data.num_rows
+        num_responses = data.responses_per_row
+    else:
+        round_size, round_steps = count_round_steps(recipe, data.num_rows)
+        num_rows = num_steps / round_steps * round_size
+        num_responses = recipe.common.num_samples or 1
+    return round(num_rows * (data.prompt_tokens + num_responses * data.response_tokens))
+
+
 class _Estimate:
     def __init__(self, job: Job, data: DataSize, machine: Machine) -> None:
         recipe = job.recipe
@@ -94,6 +109,7 @@ class _Estimate:
         train = self._recipe.train
         is_online = self._recipe.common.rollout_size is not None
         preparation, steps, evaluation = self._time_online() if is_online else self._time_offline()
+        steps += self._num_steps * self._machine.speed.update
         if self._is_steered or self._is_checked:
             preparation += self._time_own_responses(BATCH_SIZE)
         if self._is_steered:
@@ -197,4 +213,5 @@ class _Estimate:
         own_prompts = math.ceil(num_prompts / self._machine.num_ranks)
         num_tokens = own_prompts * num_samples * length
         num_steps = max(longest, num_tokens / rows) if num_prompts else 0
-        return num_steps * speed.step + speed.time_pass(own_prompts * prompt_tokens, num_tokens)
+        num_keys = num_tokens * (prompt_tokens + length / 2)
+        return num_steps * speed.step + num_keys * speed.key + speed.time_pass(own_prompts * prompt_tokens, num_tokens)

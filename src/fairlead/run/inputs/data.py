@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, compress
@@ -77,6 +78,15 @@ INTERPRETING_SETTINGS = (
 )
 """The settings of the section `data` that need to know what the columns mean."""
 
+Splits = tuple[Recipe, Sequence[Any], Sequence[Any], dict[str, Counts]]
+SplitCache = dict[tuple[RecordType, str], Splits]
+"""Lets the stages of a dry run share the split of a file, as they do in the real run, without reading it again."""
+_LATER_SETTINGS = {
+    *("max_length", "max_prompt_length", "cut_conversations", "truncate_prompts"),
+    *("drop_disputed", "loss_on", "train_on_empty_reasoning", "packing"),
+}
+"""The settings of `data` that apply only after the split."""
+
 
 @dataclass(frozen=True, slots=True)
 class LaterStage:
@@ -139,6 +149,7 @@ class PythonInputs:
     """The number of stages in the run's pipeline that are kept only if their responses are better."""
     judged_by: str | None = None
     """See `Feedback.judged_by`."""
+    split_cache: SplitCache | None = None
 
 
 def follow_manifest(inputs: PythonInputs, manifest: Mapping[str, Any]) -> PythonInputs:
@@ -170,7 +181,7 @@ def load_data(
 
 def load_splits(
     recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress = no_progress
-) -> tuple[Recipe, Sequence[Any], Sequence[Any], dict[str, Counts]]:
+) -> Splits:
     """Return the recipe with a value for an automatic `data.eval_fraction`, followed by the result of `load_data`.
 
     The records of a large data set are not lists, but are mapped from files in `data.cache`.
@@ -185,7 +196,7 @@ def load_splits(
             hint="remove data.read_as",
         )
 
-    recipe, records, heldout, counts = _read_splits(recipe, read_type, given, progress)
+    recipe, records, heldout, counts = _read_splits_once(recipe, read_type, given, progress)
     # The user's metric takes the place of the likeness, so the held-out prompts are not sampled for both.
     if given.num_compared and recipe.train.metric is None and read_type in (Preference, Labelled):
         counts["train"].feedback = Feedback(records, heldout[:MAX_RECORDS], given.num_compared, given.judged_by)
@@ -220,9 +231,20 @@ def _drop_disputed(records: Sequence[Any], heldout: Sequence[Any], counts: Count
     return select(records, np.flatnonzero(~is_disputed).astype(np.int32))
 
 
-def _read_splits(
-    recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress
-) -> tuple[Recipe, Sequence[Any], Sequence[Any], dict[str, Counts]]:
+def _read_splits_once(recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress) -> Splits:
+    if given.split_cache is None:
+        return _read_splits(recipe, record, given, progress)
+
+    unread = _LATER_SETTINGS if record in (Demonstration, Labelled) else {*_LATER_SETTINGS, "min_score"}
+    key = (record, recipe.data.model_dump_json(exclude=unread))
+    if key not in given.split_cache:
+        given.split_cache[key] = _read_splits(recipe, record, given, progress)
+    first, records, heldout, counts = given.split_cache[key]
+    recipe = fill_pending(recipe, {"data.eval_fraction": first.data.eval_fraction})
+    return recipe, records, heldout, deepcopy(counts)
+
+
+def _read_splits(recipe: Recipe, record: RecordType, given: PythonInputs, progress: ShowProgress) -> Splits:
     data = prepare_data(recipe, given).data
     source = _pin_revisions(data.path, given) if given.data is None else given.data
     if has_agent(recipe, given):
@@ -281,9 +303,7 @@ def has_agent(recipe: Recipe, inputs: PythonInputs) -> bool:
     return "agent" in inputs.objects or bool(recipe.common.agent)
 
 
-def _read_agent_splits(
-    recipe: Recipe, source: Any, inputs: PythonInputs
-) -> tuple[Recipe, Sequence[Any], Sequence[Any], dict[str, Counts]]:
+def _read_agent_splits(recipe: Recipe, source: Any, inputs: PythonInputs) -> Splits:
     data = recipe.data
     if source is None:
         raise ConfigError("the agent has no rows: data.path is not given", hint="for example data.path=tasks.jsonl")

@@ -16,6 +16,7 @@ from fairlead.config.schema import FilterSection
 from fairlead.errors import FairleadError
 from fairlead.results.tracking.sinks import require_tracker
 from fairlead.utils.extras import require_extra
+from fairlead.utils.imports import load_callable
 
 if TYPE_CHECKING:
     from fairlead.algorithms.shared.context import RunContext
@@ -39,12 +40,27 @@ def require_local_models(recipe: Recipe) -> None:
     from fairlead.models.loading.folders import resolve_folder
     from fairlead.rollout.rewards.settings import model_paths
 
-    for path in (recipe.model.path, *model_paths(recipe.common.reward)):
+    for path in (recipe.model.path, *model_paths(recipe.common.reward), *model_paths(recipe.train.metric)):
         if path and not (path.endswith(".gguf") and Path(path).is_file()):  # That would be converted.
             resolve_folder(path)
 
 
+def require_functions(recipe: Recipe) -> None:
+    """Raise ConfigError if the function of a reward or of the metric cannot be imported."""
+    from fairlead.rollout.rewards.settings import FunctionSource, sources
+
+    for kind, setting in (("reward", recipe.common.reward), ("metric", recipe.train.metric)):
+        for source in sources(setting):
+            if isinstance(source, FunctionSource):
+                load_callable(source.function, kind)
+
+
 def require_local_inputs(resolved: ResolvedRecipe) -> None:
+    require_local_data(resolved)
+    require_local_models(resolved.recipe)
+
+
+def require_local_data(resolved: ResolvedRecipe) -> None:
     """Raise the error that a new run would raise for a wrong local path, or for the columns of its first rows."""
     from fairlead.data.sources import has_revisions
     from fairlead.run.inputs.data import PythonInputs, load_splits
@@ -64,7 +80,6 @@ def require_local_inputs(resolved: ResolvedRecipe) -> None:
                 load_splits(recipe.model_copy(update={"data": section}), record, inputs)
         except FairleadError:  # Some labels are unambiguous only in the whole file, so that decides.
             load_splits(recipe, record, PythonInputs())
-    require_local_models(recipe)
 
 
 def estimate_judge_cost(stage: RunContext, source: Source) -> list[str]:

@@ -50,35 +50,20 @@ def raise_length_limit(stage: RunContext, resolved: ResolvedRecipe, memory: Memo
                 break  # A base model may never end.
     limits.load_state_dict(initial_sizes)
 
-    chosen = next((longer for longer in reversed(helpful) if _adopt_plan(longer, memory)), stage)
-    if chosen is not stage:
-        chosen.notes.append(
-            f"{1 - shares[0]:.0%} of the starting model's responses were cut off at {stage.response_limit} "
-            f"tokens, so the run uses {resolved.section}.max_new_tokens={chosen.recipe.common.max_new_tokens} "
-            f"data.max_length={chosen.recipe.data.max_length}, with {chosen.recovery.describe()}"
-        )
-        _, plan = memory.forecast(chosen.recipe, chosen.renderer)
-        if plan is not None:
-            chosen.notes.append(f"memory with these limits: {describe_peak(plan)}")
+    if not helpful:
+        return stage
+
+    chosen = helpful[-1]
+    memory.apply(chosen)
+    chosen.notes.append(
+        f"{1 - shares[0]:.0%} of the starting model's responses were cut off at {stage.response_limit} "
+        f"tokens, so the run uses {resolved.section}.max_new_tokens={chosen.recipe.common.max_new_tokens} "
+        f"data.max_length={chosen.recipe.data.max_length}, with {chosen.recovery.describe()}"
+    )
+    _, plan = memory.forecast(chosen.recipe, chosen.renderer)
+    if plan is not None:
+        chosen.notes.append(f"memory with these limits: {describe_peak(plan)}")
     return chosen
-
-
-def _adopt_plan(stage: RunContext, memory: MemoryPlanner) -> bool:
-    """Apply the plan for a higher limit and try it. If it does not fit after all, undo it and return False."""
-    models = stage.models
-    tokens = stage.budget.tokens
-    sizes = models.batch_limits.state_dict()
-    was_offloading = models.offloads_activations
-
-    memory.apply(stage)
-    with nullcontext() if stage.ranks.is_sharded else suppress(MemoryLimitError):  # The others are inside the pass.
-        memory.try_largest_batch(stage)
-        return True
-
-    stage.budget.tokens = tokens  # Checkpointing stays on, since memory has proved to be scarcer than forecast.
-    models.batch_limits.load_state_dict(sizes)
-    models.offloads_activations = was_offloading
-    return False
 
 
 def _double_limit(stage: RunContext, memory: MemoryPlanner) -> Iterator[RunContext]:

@@ -1,4 +1,4 @@
-"""Plans the memory of a run, applies the plan to its models, and tests it on the device.
+"""Plans the memory of a run, and applies the plan to its models. `Recovery` corrects a plan that proves too low.
 
 The command, `fairlead.train` and `fairlead.trl` all plan through `MemoryPlanner`.
 """
@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.config.resolve import ResolvedRecipe
@@ -20,22 +18,16 @@ from fairlead.errors import ConfigError, MemoryLimitError, ModelError, describe_
 from fairlead.models.fast.fast_paths import MERGED_WEIGHTS, FastPaths
 from fairlead.run.inputs.rendering import build_renderer
 from fairlead.run.loading.sharding import find_obstacle
-from fairlead.run.memory import sizes
 from fairlead.run.memory.fit import find_smaller_job, is_impossible
 from fairlead.run.memory.gpu import CUDA_OVERHEAD_BYTES
-from fairlead.run.memory.plan import Plan, with_budget
+from fairlead.run.memory.plan import Plan
 from fairlead.run.memory.show import format_bytes
-from fairlead.run.memory.step import build_largest_batch
-from fairlead.run.memory.texts import select_sample, tokenize_sample
+from fairlead.run.memory.texts import select_sample
 from fairlead.run.settings.resolve import resolve
 from fairlead.training.budget import MIN_TOKENS
-from fairlead.training.launch import count_shards
 from fairlead.training.recovery import ACTIVATION_REMEDIES
-from fairlead.types import Algorithm, Prompt, Record, TokenBatch
-from fairlead.utils import devices, messages
-
-AMPLE_FACTOR = 4
-"""A run on a CPU skips the trial of its largest micro-batch if this many times its forecast is free."""
+from fairlead.types import Algorithm, Prompt, Record
+from fairlead.utils import devices
 
 
 class MemoryPlanner:
@@ -105,65 +97,6 @@ class MemoryPlanner:
         if plan is not None and (slots := plan.sampling_slots):
             limits = stage.models.batch_limits.sizes
             limits["sampling"] = min(slots, limits.get("sampling", slots))
-
-    def try_largest_batch(self, stage: RunContext) -> None:
-        """Run the largest micro-batch forward and backward, so that a wrong plan is corrected before any long phase.
-
-        Raises MemoryLimitError if nothing makes it fit. Sharded ranks cannot repeat a pass, and raise RestartNeeded.
-        """
-        if all(stage.ranks.gather(self._has_ample_host_memory(stage))):
-            return
-        models = stage.models
-        texts = tokenize_sample(stage.renderer, self._sample, self._algorithm.inputs(stage.settings).sampling)
-
-        def build() -> list[TokenBatch]:
-            return [build_largest_batch(with_budget(stage.recipe, stage.budget.tokens), self._algorithm, models, texts)]
-
-        def attempt(batches: Sequence[TokenBatch]) -> None:
-            with stage.ranks.shared_errors():
-                while True:
-                    try:
-                        return self._run_passes(stage, batches[0])
-                    except Exception as error:
-                        if devices.is_out_of_memory(error) or stage.ranks.is_sharded:
-                            raise
-                        if not models.fall_back(error):  # If the error is real, the first step reports it.
-                            messages.record(f"the largest micro-batch could not be tried: {describe_error(error)}")
-                            return None
-
-        with stage.progress("trying the largest micro-batch"), devices.fork_rng(models.device):
-            stage.recovery.run(attempt, build(), build, step=0)
-        models.zero_grad()
-
-    def _has_ample_host_memory(self, stage: RunContext) -> bool:
-        """On a CPU, the trial takes as long as a step, and the forecast has been compared with real peaks."""
-        if devices.is_accelerator(stage.models.device):
-            return False
-        _, plan = self.forecast(stage.recipe, stage.renderer)
-        return plan is not None and AMPLE_FACTOR * plan.peak_bytes <= plan.free
-
-    def _run_passes(self, stage: RunContext, batch: TokenBatch) -> None:
-        """A real step also holds the gradients of earlier micro-batches, and the optimizer's state."""
-        optim = stage.recipe.optim
-        models = stage.models
-        for parameter in models.trainable.values():
-            parameter.grad = torch.zeros_like(parameter)
-        # Apple's GPU limits the size of a single buffer, and a CPU would not back this one with memory.
-        is_reserved = devices.has_own_memory(models.device) and not optim.name.startswith("paged")
-        size = self._count_optimizer_bytes(stage) if is_reserved else 0
-        placeholder = torch.empty(size, dtype=torch.uint8, device=models.device)
-        for each in self._algorithm.passes(stage.settings):
-            with models.use(each.role):
-                outputs = models(batch.to(models.device), each.needs, uniform=each.same_weight_per_token)
-                outputs.zero_loss.backward()
-        del placeholder
-
-    def _count_optimizer_bytes(self, stage: RunContext) -> int:
-        train = stage.recipe.train
-        num_shards = count_shards(train.shard, stage.ranks.size)
-        is_offloaded = train.offload_shards and num_shards > 1
-        parts = sizes.measure_roles(stage.models, stage.recipe.optim, num_shards, is_offloaded=is_offloaded)
-        return sizes.total(parts)["optimizer"]
 
     # --- when nothing helps ---
 

@@ -194,6 +194,7 @@ def plan_run(
     num_ranks: int = 1,
     stops_early: bool = False,
     available: tuple[int, int] | None = None,
+    untrained_models: Mapping[str, int] = {},
 ) -> Plan:
     """Return the memory plan of a recipe.
 
@@ -208,6 +209,7 @@ def plan_run(
         num_ranks: The number of processes. The plan is for one of them.
         stops_early: Whether to leave out the working memory of a run that cannot fit anyway, which is faster.
         available: The free and the total memory of an earlier plan, for planning again once the weights are loaded.
+        untrained_models: The bytes of further models, which cannot be read because they have yet to be trained.
 
     Raises the same ModelError and ConfigError as training.
     """
@@ -233,7 +235,7 @@ def plan_run(
         free, size = available or _read_device_memory(device, given)
 
     teacher_quantize = getattr(recipe.settings, "teacher_quantize", None)
-    others = count_other_model_bytes(inputs, models, device, teacher_quantize)
+    others = count_other_model_bytes(inputs, models, device, teacher_quantize) | dict(untrained_models)
     vllm_bytes, awake_vllm_bytes = count_vllm_bytes(recipe, models, device, size)
     others |= {VLLM: vllm_bytes} if vllm_bytes else {}
 

@@ -40,7 +40,12 @@ def summary(plan: Plan) -> list[str]:
         f"trainable: {plan.trainable:,} of {plan.parameters:,} parameters ({plan.share:.4%}; {trained_roles})",
         f"memory: {describe_peak(plan)}",
     ]
-    messages: list[str] = list(map(RoutineText, sizes))
+    return [*map(RoutineText, sizes), *list_remarks(plan)]
+
+
+def list_remarks(plan: Plan) -> list[str]:
+    """Return what the run does to fit in memory, and a warning if it does not."""
+    messages: list[str] = []
     if plan.adjusted:
         settings = " ".join(f"{key}={str(value).lower()}" for key, value in plan.adjusted.items())
         messages.append(f"to fit in memory, the run uses {settings}")
@@ -63,8 +68,8 @@ def summary(plan: Plan) -> list[str]:
 
 
 def describe_peak(plan: Plan) -> str:
-    device = f"a {format_bytes(plan.size)} GPU with bfloat16" if plan.elsewhere else plan.device
-    qualifier = "at most" if _is_upper_bound(plan) else "about"
+    device = f"a {format_bytes(plan.size)} GPU" if plan.elsewhere else plan.device
+    qualifier = "at most" if is_upper_bound(plan) else "about"
     return f"{qualifier} {format_bytes(plan.peak_bytes)} at the peak, {format_bytes(plan.free)} free on {device}"
 
 
@@ -82,12 +87,12 @@ def _describe_shortfall(plan: Plan) -> str:
     else:
         need = f"{format_bytes(plan.peak_bytes - plan.free)} more than is free"
     warning = f"warning: this run will not fit: it needs {need}. The largest part is {part} ({format_bytes(num_bytes)})"
-    if plan.trials:  # The settings that were tried have their own section.
-        return warning
+    if plan.trials:
+        return f"{warning}; {_describe_outcome(plan)}"
     return f"{warning}; {advice}"
 
 
-def _is_upper_bound(plan: Plan) -> bool:
+def is_upper_bound(plan: Plan) -> bool:
     return plan.step is not None and not plan.of_records
 
 
@@ -137,15 +142,6 @@ def largest_part(plan: Plan) -> tuple[str, int, str]:
     return name, *parts[name]
 
 
-def announce(
-    recipe: Recipe, algorithm: Algorithm[Any], build_models: BuildModels, **plan_kwargs: Any
-) -> tuple[list[str], int]:
-    """Return the summary from `forecast`, and the token budget of a micro-batch."""
-    lines, plan = forecast(recipe, algorithm, build_models, FastPaths(), **plan_kwargs)
-    tokens = plan.micro_batch_tokens if plan else recipe.train.tokens_or_default
-    return lines, tokens
-
-
 def forecast(
     recipe: Recipe,
     algorithm: Algorithm[Any],
@@ -172,7 +168,7 @@ def forecast(
 
 
 def build_sections(plan: Plan) -> Iterator[TextSection]:
-    """Yield the sections that `fairlead inspect` prints for a plan."""
+    """Yield the details of a plan, which `fairlead inspect --verbose` prints."""
     yield TextSection("Model", summary(plan))
     if plan.trials:
         yield _describe_trials(plan)
@@ -198,15 +194,19 @@ def format_bytes(number: int) -> str:
     return f"{number} B"
 
 
-def _describe_trials(plan: Plan) -> TextSection:
+def _describe_outcome(plan: Plan) -> str:
     last = plan.trials[-1]
-    settings = " ".join(trial.setting for trial in plan.trials)
-    outcome = f"the run fits with {settings}" if last.fits else "the run still does not fit: use a smaller model"
+    if not last.fits:
+        return "no setting makes it fit, so use a smaller model"
+    return f"it needs {format_bytes(last.worst)} with {' '.join(trial.setting for trial in plan.trials)}"
+
+
+def _describe_trials(plan: Plan) -> TextSection:
     rows = [
         ("unchanged", format_bytes(plan.peak_bytes)),
         *((f"+ {trial.setting}", format_bytes(trial.worst)) for trial in plan.trials),
     ]
-    return TextSection(f"Settings tried to fit in {format_bytes(plan.free)}", [outcome], ("", "peak memory"), rows)
+    return TextSection(f"Settings tried to fit in {format_bytes(plan.free)}", (), ("", "peak memory"), rows)
 
 
 def _format_module(branches: str, node: Node) -> tuple[str, ...]:
@@ -254,7 +254,7 @@ def _describe_working_memory(plan: Plan) -> TextSection:
         if step.copies:
             rows.append(("autocast copies", format_bytes(step.copies), "copies of the weights in the autocast dtype"))
 
-        if _is_upper_bound(plan):
+        if is_upper_bound(plan):
             totals.append("upper bound: assumes that records of data.max_length fill train.micro_batch_tokens")
         working = step.bytes + (plan.decoding.kept_copies if plan.decoding else 0)
         totals.append(
