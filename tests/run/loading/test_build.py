@@ -14,7 +14,8 @@ import fairlead
 from fairlead.algorithms.sft import ALGORITHM, Settings
 from fairlead.config.resolve import ResolvedRecipe
 from fairlead.errors import ConfigError
-from fairlead.run.loading.build import PythonInputs, choose_template, describe_template
+from fairlead.run.inputs.rendering import choose_template, describe_template
+from fairlead.run.loading.build import PythonInputs
 from fairlead.run.loading.manifest import fingerprint_inputs
 from fairlead.run.settings.resolve import resolve
 from fairlead.types import Inputs, Preference, Text
