@@ -42,7 +42,7 @@ LAYERS = [
     {"run.inputs"},
     {"run.cost"},
     {"run.loading"},
-    {"run.loop"},
+    {"run.preview", "run.loop"},
     {"run.ending"},
     {"run"},
     {"run.afterwards"},

@@ -198,8 +198,9 @@ def test_constraints_pin_every_requirement_within_its_bounds() -> None:
 
     text = (ROOT / "constraints.txt").read_text(encoding="utf-8").lower().replace("_", "-")
     pins = dict(line.split("==") for line in text.splitlines() if "==" in line)
-    # vllm needs an accelerator and chooses its own torch, so it is in no tested environment.
-    bounds = {name: bound for name, bound in read_lower_bounds().items() if name != "vllm"}
+    # These need a GPU, and vllm also chooses its own torch, so they are in no tested environment.
+    for_gpus = ("vllm", "flash-linear-attention")
+    bounds = {name: bound for name, bound in read_lower_bounds().items() if name not in for_gpus}
     assert sorted(bounds.keys() - pins.keys()) == []
     assert [name for name, bound in bounds.items() if parse_version(pins[name]) < parse_version(bound)] == []
 

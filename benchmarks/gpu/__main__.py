@@ -21,11 +21,12 @@ from benchmarks.gpu.check_stage import CHECKS, run_checks
 from benchmarks.gpu.commands import time_commands
 from benchmarks.gpu.decoding import time_decoding
 from benchmarks.gpu.processes import Job, run_job, say
+from benchmarks.gpu.recipes import time_recipes
 from benchmarks.gpu.report import format_report
 from benchmarks.gpu.runs import try_runs
 from benchmarks.gpu.steps import CASES, time_steps
 
-STAGES = ("checks", "runs", "steps", "decoding", "commands")
+STAGES = ("checks", "runs", "steps", "decoding", "commands", "recipes")
 PEERS = ("trl", "unsloth")
 
 
@@ -37,6 +38,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--pairs", type=Path, help="real pairs in JSON Lines (default: UltraFeedback in FAIRLEAD_DATA)")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="Hub ID or folder of SmolLM2")
     parser.add_argument("--device", default="cuda")
+    parser.add_argument("--card", default="H200", help="the name of the GPU, as `fairlead inspect --gpu` takes it")
     for name, choices in (("only", STAGES), ("checks", CHECKS), ("cases", CASES)):
         text = f"run only some of: {', '.join(choices)}"
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=list(choices), metavar="NAME", help=text)
@@ -62,7 +64,12 @@ def measure_machine(bench: Bench) -> dict[str, Any]:
     return json.loads((outcome.folder / "machine.json").read_bytes())
 
 
-def run_stage(stage: str, bench: Bench, args: argparse.Namespace, limits: Any) -> Iterator[dict[str, Any]]:
+def run_stage(
+    stage: str, bench: Bench, args: argparse.Namespace, results: Mapping[str, Any]
+) -> Iterator[dict[str, Any]]:
+    limits = results["limits"]
+    if stage == "recipes":
+        return time_recipes(bench, finished={result["case"] for result in results["recipes"]})
     if stage == "checks":
         return run_checks(bench, args.checks)
     if stage == "runs":
@@ -88,6 +95,14 @@ def has_failed(result: Mapping[str, Any]) -> bool:
     return ours.get("status") == "failed" or "failure" in ours
 
 
+def read_finished_recipes(file: Path, commit: str | None) -> list[dict[str, Any]]:
+    """Return the cases that an earlier run at the same commit has measured. They are not repeated."""
+    earlier = json.loads(file.read_bytes()) if file.is_file() else {}
+    if earlier.get("commit") != commit:
+        return []
+    return [result for result in earlier.get("recipes", []) if not has_failed(result)]
+
+
 def main() -> int:
     args = parse_arguments()
     args.out.parent.mkdir(parents=True, exist_ok=True)
@@ -104,12 +119,14 @@ def main() -> int:
             num_processes=os.cpu_count() or 1,
             seconds=60 * args.minutes,
             is_rehearsal=args.rehearse,
+            card=args.card,
         )
 
         results: dict[str, Any] = {"commit": read_commit(), "date": date.today().isoformat(), **measure_machine(bench)}
         results |= {stage: [] for stage in STAGES}
+        results["recipes"] = read_finished_recipes(args.out, results["commit"])
         for stage in args.only:
-            for result in run_stage(stage, bench, args, results["limits"]):
+            for result in run_stage(stage, bench, args, results):
                 results[stage].append(result)
                 write_results(args, results)
 

@@ -23,6 +23,8 @@ class Bench:
     seconds: float
     is_rehearsal: bool = False
     """Whether every model is tiny and every job short, to try the benchmark itself."""
+    card: str = "H200"
+    """The GPU for which the recipes are planned."""
     began: float = field(default_factory=time.monotonic)
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 from benchmarks.common.inputs import read_jsonl, write_rows
 from benchmarks.gpu.bench import Bench
 from benchmarks.gpu.formulas import SHAPES, Shape
-from benchmarks.gpu.processes import Job, run_job
+from benchmarks.gpu.processes import Job, run_job, run_side_by_side
 
 MAX_TOKENS = 960
 """With its template, such a row fits the default length limit, so no toolkit cuts or drops it."""
@@ -20,6 +21,8 @@ SIZES = {"epoch": 160, "short": 200}
 """The rows of the timed steps, and of the small whole commands."""
 REHEARSAL_ROWS = 48
 REHEARSAL_TOKENS = 200
+TINY_SIZES = {"num_attention_heads": 4, "num_key_value_heads": 4, "head_dim": 16, "num_hidden_layers": 2}
+TINY_SIZES |= dict.fromkeys(("hidden_size", "word_embed_proj_dim", "intermediate_size", "ffn_dim", "hidden_dim"), 64)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +94,15 @@ def write_model(bench: Bench, size: str) -> str:
     return str(folder)
 
 
+def write_bundled_models(bench: Bench, names: Sequence[str]) -> None:
+    """Write a random model for each of Fairlead's bundled configurations, into a folder of the same name."""
+    jobs = []
+    for name in names:
+        command = [sys.executable, "-m", __name__, name, str(bench.work / name), bench.chat_model, bench.device]
+        jobs.append(Job(f"writing {name}", [[*command, "tiny"] if bench.is_rehearsal else command]))
+    run_side_by_side(bench, jobs)
+
+
 def build_config(shape: Shape) -> Any:
     from transformers import LlamaConfig
 
@@ -109,15 +121,37 @@ def build_config(shape: Shape) -> Any:
     )
 
 
-def _save_random_model(size: str, folder: str, tokenizer: str, device: str) -> None:
+def _read_bundled_config(name: str, tokenizer: Any, *, is_tiny: bool) -> Any:
+    from transformers import AutoConfig
+
+    from fairlead.run.memory.bundled import list_bundled_configs
+
+    config = AutoConfig.from_pretrained(list_bundled_configs()[name])
+    config.vocab_size = max(config.vocab_size, len(tokenizer))
+    config.eos_token_id = config.pad_token_id = tokenizer.eos_token_id
+    if is_tiny:
+        config.update({key: size for key, size in TINY_SIZES.items() if hasattr(config, key)})
+        if config.model_type == "gpt_neo":  # It lists the kind of attention of each layer.
+            config.update({"attention_types": [[["global", "local"], 1]], "attention_layers": ["global", "local"]})
+    return config
+
+
+def _save_random_model(name: str, folder: str, tokenizer_path: str, device: str, tiny: str = "") -> None:
     import torch
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(tokenizer_path)
+    if name in SHAPES:
+        config = build_config(SHAPES[name])
+    else:
+        config = _read_bundled_config(name, tokenizer, is_tiny=bool(tiny))
+    loader = AutoModelForSequenceClassification if config.model_type == "distilbert" else AutoModelForCausalLM
 
     torch.manual_seed(0)
     with torch.device(device):
-        model = AutoModelForCausalLM.from_config(build_config(SHAPES[size]), dtype=torch.bfloat16)
+        model = loader.from_config(config, dtype=torch.bfloat16)
     model.save_pretrained(folder, max_shard_size="4GB")
-    AutoTokenizer.from_pretrained(tokenizer).save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
 
 
 if __name__ == "__main__":

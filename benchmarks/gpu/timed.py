@@ -4,6 +4,7 @@
 
 The processes of a wave load and compile side by side, and then have the GPU to themselves in turn. Each takes the rest
 of an epoch to warm up and is timed for the next one, so all are timed on the same tokens. Two more steps are profiled.
+With CARD_GB in the environment, the process sees a card with only that much memory.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from typing import Any
 
 SHARED_STEPS = 2
 PROFILED_STEPS = 2
+CONTEXT_BYTES = 500_000_000
+"""About what CUDA itself takes of a card."""
 
 
 def wait_for(signal: Path) -> None:
@@ -34,6 +37,15 @@ def take_turn(wave: Path, name: str) -> Any:
     lock = (wave / "lock").open("w")
     fcntl.flock(lock, fcntl.LOCK_EX)
     return lock
+
+
+def shrink_card(size: int) -> None:
+    """Make torch report a card of ``size`` bytes, and refuse to allocate more than such a card could hold."""
+    import torch
+
+    usable = size - CONTEXT_BYTES
+    torch.cuda.set_per_process_memory_fraction(min(1.0, usable / torch.cuda.mem_get_info()[1]))
+    torch.cuda.mem_get_info = lambda device=None: (usable - torch.cuda.memory_reserved(device), size)
 
 
 def summarise_profile(profiler: Any, num_steps: int) -> dict[str, Any]:
@@ -133,9 +145,12 @@ def main(wave: str, name: str, epoch_steps: str, toolkit: str, *arguments: str) 
     if toolkit == "unsloth":
         import unsloth  # noqa: F401  # pyright: ignore[reportMissingImports]
     import peft  # noqa: F401
+    import torch
     import transformers.models.llama.modeling_llama  # noqa: F401
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
+    if "CARD_GB" in os.environ and torch.cuda.is_available():
+        shrink_card(round(float(os.environ["CARD_GB"]) * 1e9))
     wait_for(Path(wave, "start"))
     profiles = toolkit == "fairlead" or "grpo" not in arguments  # A peer's round launches a million kernels.
     register_optimizer_step_post_hook(StepTimer(Path(wave), name, int(epoch_steps), profiles=profiles))

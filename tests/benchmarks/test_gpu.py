@@ -111,6 +111,16 @@ def test_a_step_is_compared_with_the_fastest_peer_that_has_run(bench):
 # --- when things fail ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("step_ms", "allocated_gb", "is_close"), [(30.0, 7.0, True), (60.0, 9.0, False)])
+def test_a_recipe_is_compared_with_its_plan_and_extrapolated(step_ms, allocated_gb, is_close):
+    from benchmarks.gpu.recipes import WAVES, compare_with_plan
+
+    plan = {"step_seconds": [0.01, 0.05], "peak_bytes": 6.7e9}
+    result = compare_with_plan(WAVES[0][-1], {"step_ms": step_ms, "allocated_gb": allocated_gb}, plan)
+    assert result["is_time_in_range"] is is_close and result["is_memory_close"] is is_close
+    assert result["extrapolated_minutes"] == step_ms / 6  # The recipe has 10,000 steps.
+
+
 def test_a_failed_or_skipped_check_does_not_stop_the_others(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def raises(_: checks.Place) -> Iterator[Any]:
         yield checks.Found("first", 1.0, 2.0)
@@ -188,7 +198,7 @@ def test_a_job_ends_with_the_reason_of_its_first_failure(bench, code, seconds, f
 
 @pytest.mark.slow
 @pytest.mark.timeout(2400)
-@pytest.mark.parametrize("stage", ["checks", "runs", "steps", "decoding", "commands"])
+@pytest.mark.parametrize("stage", ["checks", "runs", "steps", "decoding", "commands", "recipes"])
 def test_each_stage_can_be_rehearsed_on_the_cpu(stage, tmp_path):
     rows = [{"prompt": f"What is {n} + 1?", "chosen": f"It is {n + 1}.", "rejected": "No idea."} for n in range(48)]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -204,6 +214,12 @@ def test_each_stage_can_be_rehearsed_on_the_cpu(stage, tmp_path):
         assert {check["check"] for check in results["checks"]} == set(CHECKS)
     for case in results["steps"]:
         assert case["toolkits"]["fairlead"]["share_of_weights_trained"] == 1
+    if stage == "recipes":
+        assert [len(case["planned_step_ms"]) for case in results["recipes"]] == [2] * 10
+
+        # A second run finds every case finished, and keeps its figures.
+        subprocess.run(command, cwd=ROOT, check=True)
+        assert json.loads(out.read_text())["recipes"] == results["recipes"]
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.report import build_report
 from fairlead.results.report.ending import format_run_summary
 from fairlead.run.afterwards.fork import fork
-from fairlead.run.cost.preview import Planner
+from fairlead.run.preview.planner import Planner
 from fairlead.run.settings.resolve import resolve
 
 PAIRS = [{"prompt": f"why {n}?", "chosen": " the fuse is loose", "rejected": f" {n * 7919}"} for n in range(120)]

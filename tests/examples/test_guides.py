@@ -1,12 +1,14 @@
-"""The first example of each method's guide runs as it is written, in an empty folder."""
+"""The first example of each method's guide, and the guide for a rented GPU, run as they are written."""
 
 import json
 import os
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
+import httpx
 import pytest
 
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
@@ -25,3 +27,31 @@ def test_the_first_example_ends_with_a_model_and_a_verdict(guide, chat_model, tm
     run = tmp_path / "runs" / guide.removesuffix("-models")
     assert (run / "model").is_dir()
     assert json.loads((run / "summary.json").read_bytes())["verdict"]["result"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_guide_for_a_rented_gpu_leads_from_a_plan_to_a_served_model(chat_model, tmp_path):
+    text = (GUIDES / "rented-gpu.md").read_text("utf-8").replace("Qwen/Qwen3-8B", str(chat_model))
+    plan, install, *training, serve = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+    project = tomllib.loads((GUIDES.parents[1] / "pyproject.toml").read_text("utf-8"))["project"]
+    assert set(re.search(r"\[(.*)\]", install)[1].split(",")) <= project["optional-dependencies"].keys()
+
+    (tmp_path / "pairs.csv").write_bytes((GUIDES / "first-model-pairs.csv").read_bytes())
+    problems = [json.dumps({"prompt": f"What is {n} minus 7?", "answer": n - 7}) for n in range(11, 61)]
+    (tmp_path / "problems.jsonl").write_text("\n".join(problems))
+    script = re.sub(r"(?m)^fairlead (train|align) .*", r"\g<0> train.steps=2", "".join([plan, *training]))
+    script = script.replace("pairs.jsonl", "pairs.csv")
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    result = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert "on one H100" in result.stdout
+
+    # Port 0 is any free one, which the server then names.
+    command = [*serve.split(), "--port", "0"]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            url = next(found[0] for line in server.stderr if (found := re.search(r"http://\S+/v1", line)))
+            assert httpx.get(f"{url}/models", trust_env=False).json()["data"]
+        finally:
+            server.terminate()

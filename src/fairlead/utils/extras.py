@@ -10,6 +10,7 @@ from fairlead.errors import ConfigError
 EXTRAS = {
     "data": ("openpyxl", "py7zr"),
     "gguf": ("gguf", "xllamacpp"),
+    "hybrid": ("fla",),
     "math": ("math_verify",),
     "quant": ("bitsandbytes",),
     "studio": ("starlette", "uvicorn"),

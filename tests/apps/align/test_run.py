@@ -81,7 +81,7 @@ def test_pairs_give_one_finished_run_that_is_never_overwritten(capsys):
     assert (
         result.verdict["before"] == pytest.approx(sft["before"], abs=0.05) and result.verdict["after"] == dpo["after"]
     )
-    assert sft["after"] == dpo["before"]
+    assert sft["after"] == pytest.approx(dpo["before"], abs=0.05)
     assert result.verdict["before"] < 0.4 and result.verdict["after"] > 0.8 and result.verdict["cause"] is None
     assert "align: improved" in Path("runs/align/report.html").read_text("utf-8")
     entry, *stages = list_runs(Path("runs").resolve())

@@ -234,9 +234,12 @@ def test_the_version_is_printed(fairlead_command: Command) -> None:
 
 
 def test_a_dry_run_prints_every_key_with_its_origin_and_trains_nothing(
-    tmp_path: Path, fairlead_command: Command
+    tmp_path: Path, fairlead_command: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "mine.yaml"
+    monkeypatch.chdir(tmp_path)
+    rows = [{"prompt": f"What is {n}?", "chosen": f"It is {n}.", "rejected": "No idea."} for n in range(50)]
+    (tmp_path / "pairs.jsonl").write_text("\n".join(map(json.dumps, rows)))
     file.write_text("algorithm: dpo\nseed: 3\ndata:\n  path: pairs.jsonl\ndpo: {beta: 0.3}\n", "utf-8")
     args = ["train", file, "train.steps=7", "model.scratch.hidden_size=8", f"run.directory={tmp_path}/runs"]
     out, err = fairlead_command(*args, "--dry-run")
@@ -257,8 +260,8 @@ def test_a_dry_run_prints_every_key_with_its_origin_and_trains_nothing(
     sections = ("algorithm", "seed", "threads", "run.", "model.", "data.", "optim.", "train.", "tracking.", "dpo.")
     assert all(any(key.startswith(section) for key in lines) for section in sections)
     assert all(key.startswith(sections) for key in lines)
-    assert err == ""
-    assert [path.name for path in tmp_path.iterdir()] == ["mine.yaml"]
+    assert re.search(r"stage +steps +tokens.*\ndpo +7 ", err)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["mine.yaml", "pairs.jsonl"]
 
     as_json = json.loads(fairlead_command(*args, "--dry-run", "--json")[0])
     assert as_json.keys() == lines.keys()

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from fairlead.apps.cli import app
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "guides" / "memory.md").read_text("utf-8")
-EXAMPLES = re.findall(r"```sh\n(fairlead [^\n]+)\n```\n\n(?:[^`\n]+\n\n)?```text\n(.*?)```", GUIDE, re.DOTALL)
+EXAMPLES = re.findall(r"```sh\n(fairlead inspect [^\n]+)\n```\n\n(?:[^`\n]+\n\n)?```text\n(.*?)```", GUIDE, re.DOTALL)
 
 
 def test_there_are_two_examples() -> None:

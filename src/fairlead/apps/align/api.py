@@ -17,9 +17,9 @@ from fairlead.apps.align.show import cost_plan, format_plan
 from fairlead.errors import ConfigError
 from fairlead.results.report.ending import format_brief_summary
 from fairlead.run.arguments import KEYS, AgentFunction, Location, convert_paths, is_path_list, read_settings
-from fairlead.run.cost.gpus import read_planned_hardware
 from fairlead.run.ending.result import JudgedResult
 from fairlead.run.inputs.tokenizer import load_saved_tokenizer
+from fairlead.run.preview.gpus import read_planned_hardware
 from fairlead.utils import messages
 from fairlead.utils.files import move, tree_sha256
 

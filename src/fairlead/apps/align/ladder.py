@@ -14,7 +14,7 @@ from typing import Any
 
 from fairlead.algorithms.settings.tuning import SHORT_RUN_STEPS
 from fairlead.apps.align.request import Request
-from fairlead.apps.align.stage import JUDGE, Stage, build_reward_stage
+from fairlead.apps.align.stage import JUDGE, Stage
 from fairlead.apps.align.survey import Kind
 from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_FLAWED, IF_REWARD_WORKS, JUDGED_BY, KEEP_IF_BETTER
 from fairlead.data.disputes import is_explained_by_wording
@@ -30,6 +30,10 @@ IMITATION = Stage(
 SIZE_SETTINGS = ("train.steps", "train.epochs", "train.batch_size")
 MAX_JUDGE_STEPS = 500
 """The judge of a large file reads only a part of it, because it compares the stages on no more than 128 prompts."""
+
+
+def build_reward_stage(kind: Kind, reason: str) -> Stage:
+    return Stage("reward", reason, {} if kind is Kind.COMPARISONS else {"reward.loss": "binary"})
 
 
 def list_ladder(method: str, kind: Kind) -> list[Stage]:

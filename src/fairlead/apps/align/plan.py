@@ -12,12 +12,13 @@ from fairlead.apps.align.ladder import (
     IMITATION,
     add_judge,
     allow_early_end,
+    build_reward_stage,
     leave_out_disputed,
     list_ladder,
     size_ladder,
 )
 from fairlead.apps.align.request import ONLINE_METHODS, PAIRWISE_METHODS, UNPAIRED_METHODS, Request
-from fairlead.apps.align.stage import Stage, build_reward_stage
+from fairlead.apps.align.stage import Stage
 from fairlead.apps.align.survey import Kind, Survey, read_split, survey_data
 from fairlead.apps.pipeline.spec import KEEP_IF_BETTER, escape_references
 from fairlead.config.resolve import load_recipe

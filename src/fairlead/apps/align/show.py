@@ -7,9 +7,9 @@ from typing import Any
 
 from fairlead.apps.pipeline.run import preview_objectives
 from fairlead.apps.pipeline.spec import KEEP_IF_BETTER, read_pipeline
-from fairlead.run.cost.gpus import Hardware
 from fairlead.run.inputs.command import format_value
 from fairlead.run.inputs.data import SplitCache
+from fairlead.run.preview.gpus import Hardware
 from fairlead.utils import system
 
 
@@ -34,8 +34,8 @@ def cost_plan(
 ) -> tuple[list[dict[str, Any]], str]:
     """Return what each stage needs, as figures and as a table. ``splits`` are those that the plan has read."""
     from fairlead.apps.pipeline.preview import plan_stages
-    from fairlead.run.cost.preview import Planner
-    from fairlead.run.cost.table import describe_stage, format_plans
+    from fairlead.run.preview.planner import Planner
+    from fairlead.run.preview.table import describe_stage, format_plans
 
     stages = plan_stages(read_pipeline(plan), Planner(hardware, splits or {}))
     return list(map(describe_stage, stages)), format_plans(stages, hardware)

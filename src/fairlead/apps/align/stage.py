@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from fairlead.apps.align.survey import Kind
-
 JUDGE = "judge"
 """The stage whose reward model only compares the other stages."""
 
@@ -27,7 +25,3 @@ class Stage:
     @property
     def recipe(self) -> str:
         return "reward" if self.name == JUDGE else self.name
-
-
-def build_reward_stage(kind: Kind, reason: str) -> Stage:
-    return Stage("reward", reason, {} if kind is Kind.COMPARISONS else {"reward.loss": "binary"})

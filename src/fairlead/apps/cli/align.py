@@ -11,7 +11,7 @@ import yaml
 
 from fairlead.apps.cli.finished import RequireGain, refuse_without_gain
 from fairlead.apps.cli.output import AsJson, GpuName, Ranks, Verbose, print_result
-from fairlead.run.cost.gpus import read_planned_hardware
+from fairlead.run.preview.gpus import read_planned_hardware
 from fairlead.run.start import freeze_imports
 from fairlead.utils import messages
 from fairlead.utils.files import refuse_overwrite

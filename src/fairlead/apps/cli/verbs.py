@@ -37,7 +37,7 @@ from fairlead.apps.cli.output import (
 from fairlead.apps.cli.samples import episodes, evaluate, generate, label, report, score, select
 from fairlead.apps.cli.trained import chat, compare, export, merge, push, serve, studio
 from fairlead.errors import ConfigError, FairleadError
-from fairlead.run.cost.gpus import Hardware, read_planned_hardware
+from fairlead.run.preview.gpus import Hardware, read_planned_hardware
 from fairlead.run.start import import_trainer
 from fairlead.utils import messages, system
 from fairlead.utils.credentials import mask_urls
@@ -120,8 +120,8 @@ def _preview_run(recipe: str, settings: list[str], hardware: Hardware, as_json: 
         return
 
     import_trainer()
-    from fairlead.run.cost.preview import Planner
-    from fairlead.run.cost.table import format_plans
+    from fairlead.run.preview.planner import Planner
+    from fairlead.run.preview.table import format_plans
 
     plan = Planner(hardware).plan(recipe, dict(map(parse_override, settings)))
     chosen = chosen_values(plan.recipe)
@@ -269,7 +269,7 @@ def inspect(
         bool, typer.Option("--verbose", help="Also show the modules, and what takes the memory.")
     ] = False,
 ) -> None:
-    """Show how data are read, and how much memory, disk space and time a run needs."""
+    """Show how data are read, and what a run will cost."""
     from fairlead.apps.inspection import inspect as run
     from fairlead.data.stats.show import print_inspection, print_sections, write_page
 
@@ -298,8 +298,8 @@ def inspect(
     for warning in result.warnings:
         messages.warn(f"warning: {warning}")
     if result.stages:
-        from fairlead.run.cost.table import format_plans
         from fairlead.run.memory.show import build_sections, summary
+        from fairlead.run.preview.table import format_plans
 
         for stage in result.stages if verbose else ():
             print_sections(target if len(result.stages) == 1 else stage.name, build_sections(stage.memory))

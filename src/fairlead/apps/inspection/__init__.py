@@ -17,11 +17,11 @@ from fairlead.config.resolve import load_recipe
 from fairlead.data.stats.measure import KINDS
 from fairlead.data.stats.show import Inspection
 from fairlead.errors import ConfigError, ModelError
-from fairlead.run.cost.gpus import Hardware, read_hardware
+from fairlead.run.preview.gpus import Hardware, read_hardware
 
 if TYPE_CHECKING:
-    from fairlead.run.cost.preview import StagePlan
     from fairlead.run.memory.plan import Plan
+    from fairlead.run.preview.planner import StagePlan
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Inspected:
         if self.plan is None:
             return {**data, "model": None}
 
-        from fairlead.run.cost.table import describe_stage
+        from fairlead.run.preview.table import describe_stage
 
         return {**data, "model": self.plan.as_dict(), "costs": list(map(describe_stage, self.stages))}
 

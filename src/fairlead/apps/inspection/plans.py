@@ -13,8 +13,8 @@ from fairlead.config.files import parse_override
 from fairlead.config.length_limits import is_length_automatic
 from fairlead.data.stats.show import Inspection
 from fairlead.errors import ConfigError
-from fairlead.run.cost.gpus import Hardware
-from fairlead.run.cost.preview import Planner, StagePlan
+from fairlead.run.preview.gpus import Hardware
+from fairlead.run.preview.planner import Planner, StagePlan
 from fairlead.run.settings.resolve import resolve
 
 

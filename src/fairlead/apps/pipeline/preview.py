@@ -13,8 +13,8 @@ from fairlead.apps.pipeline.task import prefix_errors
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
 from fairlead.rollout.rewards import model_paths
-from fairlead.run.cost.preview import Planner, StagePlan
 from fairlead.run.memory.sizes import total
+from fairlead.run.preview.planner import Planner, StagePlan
 from fairlead.run.settings.resolve import ADAPTER_SHAPE_SETTINGS, resolve
 
 

@@ -24,8 +24,6 @@ from fairlead.models.loading.load import load_recipe_tokenizer
 from fairlead.results.tracking import ProgressLines
 from fairlead.rollout.rewards import model_paths
 from fairlead.run.cost.forecast import measure_data
-from fairlead.run.cost.gpu_time import estimate_seconds
-from fairlead.run.cost.gpus import Gpu, Hardware
 from fairlead.run.cost.work import count_tokens
 from fairlead.run.inputs.data import PythonInputs, SplitCache
 from fairlead.run.inputs.preflight import require_functions, require_local_data
@@ -36,6 +34,8 @@ from fairlead.run.memory.bundled import find_bundled_config
 from fairlead.run.memory.fit import with_trials
 from fairlead.run.memory.meta import META, build_meta_base
 from fairlead.run.memory.plan import Plan, plan_run
+from fairlead.run.preview.gpu_time import Range, estimate_time
+from fairlead.run.preview.gpus import Gpu, Hardware
 from fairlead.run.settings.defaults import count_steps
 from fairlead.run.settings.inherit import fetch_config
 from fairlead.run.settings.resolve import resolve
@@ -53,8 +53,9 @@ class Work:
     num_tokens: int
     """For an online run, this assumes that every response reaches its limit."""
     disk_bytes: int
-    seconds: tuple[float, float] | None
-    """The range of the time, if the GPU is known."""
+    seconds: Range | None = None
+    step_seconds: Range | None = None
+    """The time of the whole stage and of one step, if the GPU is known. A step includes its share of sampling."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,9 +194,12 @@ class Planner:
         num_steps = math.ceil(count_steps(stage.recipe, size.num_rows))
         stage.position.set_length(num_steps, stage.position.outline)
 
+        work = Work(num_steps, count_tokens(stage.recipe, size), estimate_peak_bytes(stage))
         gpu = self.find_gpu(stage.recipe)
-        seconds = None if gpu is None else estimate_seconds(stage, size, memory, gpu, self.hardware.num_gpus)
-        return Work(num_steps, count_tokens(stage.recipe, size), estimate_peak_bytes(stage), seconds)
+        if gpu is None:
+            return work
+        seconds, step_seconds = estimate_time(stage, size, memory, gpu, self.hardware.num_gpus)
+        return replace(work, seconds=seconds, step_seconds=step_seconds)
 
 
 def _plan_limits(recipe: Recipe, inputs: PythonInputs, machine: PlannedMachine) -> Plan:

@@ -9,12 +9,14 @@ import torch
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.models.architecture import count_embeddings, count_fused_expert_parameters, list_fused_experts
 from fairlead.models.heads import get_hidden_size
-from fairlead.run.cost.gpus import Gpu
 from fairlead.run.cost.speed import Speed
 from fairlead.run.cost.work import DataSize, Machine, estimate_duration
 from fairlead.run.interventions.catalog import Job
 from fairlead.run.memory.plan import Plan
 from fairlead.run.memory.sizes import cache_bytes
+from fairlead.run.preview.gpus import Gpu
+
+Range = tuple[float, float]
 
 HALF = torch.bfloat16
 STATE_TRAFFIC = 50
@@ -44,10 +46,10 @@ FAST = Efficiency(0.75, 0.8, 2e-6, start_seconds=20, disk_bytes_per_second=2e9, 
 SLOW = Efficiency(0.3, 0.35, 1e-5, start_seconds=120, disk_bytes_per_second=3e8, response_share=1.0)
 
 
-def estimate_seconds(stage: RunContext, data: DataSize, memory: Plan, gpu: Gpu, num_gpus: int) -> tuple[float, float]:
-    """Return the shortest and the longest likely time. The stage's models may be on the meta device."""
+def estimate_time(stage: RunContext, data: DataSize, memory: Plan, gpu: Gpu, num_gpus: int) -> tuple[Range, Range]:
+    """Return the likely seconds of the whole run, and of one step. The stage's models may be on the meta device."""
 
-    def estimate(efficiency: Efficiency) -> float:
+    def estimate(efficiency: Efficiency) -> tuple[float, float]:
         size = data
         if stage.recipe.common.rollout_size is not None:
             size = replace(data, response_tokens=efficiency.response_share * data.response_tokens)
@@ -55,10 +57,12 @@ def estimate_seconds(stage: RunContext, data: DataSize, memory: Plan, gpu: Gpu, 
         speed = _estimate_speed(stage, size, memory, gpu, efficiency)
         machine = Machine(speed, num_gpus, memory.checkpointing, stage.renderer.template == "chat")
         loading = memory.parts[0].parameters * HALF.itemsize / efficiency.disk_bytes_per_second
-        work = estimate_duration(Job(stage.recipe, stage.objects), size, machine).total
-        return efficiency.start_seconds + loading + work
+        work = estimate_duration(Job(stage.recipe, stage.objects), size, machine)
+        return efficiency.start_seconds + loading + work.total, work.steps / max(work.num_steps, 1)
 
-    return estimate(FAST), estimate(SLOW)
+    fast_run, fast_step = estimate(FAST)
+    slow_run, slow_step = estimate(SLOW)
+    return (fast_run, slow_run), (fast_step, slow_step)
 
 
 def _estimate_speed(stage: RunContext, data: DataSize, memory: Plan, gpu: Gpu, efficiency: Efficiency) -> Speed:

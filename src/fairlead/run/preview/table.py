@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
-from fairlead.run.cost.gpu_time import FAST, SLOW
-from fairlead.run.cost.gpus import Hardware
-from fairlead.run.cost.preview import StagePlan, Work
 from fairlead.run.cost.show import format_roughly, list_uncounted
 from fairlead.run.interventions.catalog import Job
 from fairlead.run.memory.show import format_bytes, is_upper_bound, list_remarks
+from fairlead.run.preview.gpu_time import FAST, SLOW
+from fairlead.run.preview.gpus import Hardware
+from fairlead.run.preview.planner import StagePlan, Work
 
 TITLES = ("stage", "steps", "tokens", "length limit", "peak memory", "disk", "time")
 OPTIONAL_MARK = "*"

@@ -13,10 +13,10 @@ from fairlead.apps.cli import app
 from fairlead.apps.inspection import inspect
 from fairlead.errors import ConfigError, DataError
 from fairlead.results.tracking import RunDirectory
-from fairlead.run.cost.gpus import read_hardware
-from fairlead.run.cost.preview import Planner
 from fairlead.run.memory import sizes
 from fairlead.run.memory.bundled import list_bundled_configs
+from fairlead.run.preview.gpus import read_hardware
+from fairlead.run.preview.planner import Planner
 
 pytestmark = pytest.mark.whole_runs
 QUIET = {"tracking.console": False, "train.check_prompts": 0, "train.num_samples": 0}
