@@ -46,10 +46,10 @@ def make_thread(id: int, *scores: int) -> list[Attributes]:
     return [make_question(id), *(make_answer(id + number, id, score) for number, score in enumerate(scores, start=1))]
 
 
-def prepare_dump(dump: Path, out: Path, *, seed: int = 0, workers: int = 1, **options: Any) -> dict[str, Any]:
+def prepare_dump(dump: Path, out: Path, *, seed: int = 0, **options: Any) -> dict[str, Any]:
     """Prepare a dump, check that every post is kept or dropped, and return the counts."""
     out.mkdir(parents=True, exist_ok=True)
-    counts = write(posts_files(dump), out, StackExchangeOptions(**options), seed, lambda _: None, workers=workers)
+    counts = write(posts_files(dump), out, StackExchangeOptions(**options), seed, lambda _: None)
     assert counts["read"] == counts["kept"] + sum(counts["dropped"].values())
     return counts
 

@@ -18,9 +18,6 @@ from tests.data.stack_exchange.dumps import (
     write_table,
 )
 
-from fairlead.data.prepare.stack_exchange import run
-from fairlead.data.prepare.stack_exchange.resolve import find_components
-
 
 def read_questions_by_split(out: Path) -> dict[str, set[tuple[str, int, str]]]:
     names = {"finetune": "sft", "reward": "preference", "rl": "prompts", "evaluation": "heldout_prompts"}
@@ -30,8 +27,7 @@ def read_questions_by_split(out: Path) -> dict[str, set[tuple[str, int, str]]]:
     }
 
 
-@pytest.mark.slow
-def test_transitive_duplicates_share_a_split(tmp_path: Path, small_parts: None) -> None:
+def test_transitive_duplicates_share_a_split(tmp_path: Path) -> None:
     folder = write_many_threads(tmp_path / "site")
     prepare_dump(folder, tmp_path / "before")
     before = {
@@ -70,39 +66,22 @@ def test_a_duplicate_of_a_repeated_question_joins_the_split_of_the_original(tmp_
         assert [{id for _, id, _ in ids} for ids in used_splits] == [{1, 500}]
 
 
-@settings(deadline=None)
-@given(st.integers(1, 30).flatmap(lambda n: st.tuples(st.just(n), st.lists(st.tuples(*[st.integers(0, n - 1)] * 2)))))
-def test_connected_components_match_a_graph_search(graph: tuple[int, list[tuple[int, int]]]) -> None:
-    number, edges = graph
-    groups = find_components(number, edges)
-    for start in range(number):
-        reached, waiting = {start}, [start]
-        while waiting:
-            node = waiting.pop()
-            neighbours = {b for a, b in edges if a == node} | {a for a, b in edges if b == node}
-            waiting += neighbours - reached
-            reached |= neighbours
-        assert reached == {node for node in range(number) if groups[node] == groups[start]}
-
-
 @pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(
     titles=st.lists(st.integers(0, 12), min_size=1, max_size=16),
     links=st.lists(st.tuples(st.integers(0, 20), st.integers(0, 20)), max_size=8),
     seed=st.integers(0, 1000),
-    size=st.sampled_from([500, 10**6]),
 )
 def test_no_prompt_and_no_duplicate_is_in_two_splits(
-    titles: list[int], links: list[tuple[int, int]], seed: int, size: int
+    titles: list[int], links: list[tuple[int, int]], seed: int
 ) -> None:
     posts = [
         post | ({"Title": f"T{title}", "Body": "same"} if post["PostTypeId"] == 1 else {})
         for number, title in enumerate(titles)
         for post in make_thread(10 * number, 0, 5)
     ]
-    with TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(run, "PART_BYTES", (size, size))
+    with TemporaryDirectory() as name:
         folder = write_dump(Path(name) / "site", *posts)
         write_duplicate_links(folder, *((10 * one, 10 * other) for one, other in links))
         prepare_dump(folder, Path(name) / "out", seed=seed)

@@ -19,8 +19,8 @@ from tests.data.stack_exchange.dumps import (
     write_table,
 )
 
-from fairlead.data.prepare.stack_exchange import answer_score, run
-from fairlead.data.prepare.stack_exchange.scatter import read_licence
+from fairlead.data.prepare.stack_exchange import answer_score
+from fairlead.data.prepare.stack_exchange.posts import read_licence
 
 
 def test_answers_are_joined_to_their_question_in_any_file_order(tmp_path: Path) -> None:
@@ -130,10 +130,7 @@ MESSY_POSTS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("small", [False, True])
-def test_every_post_is_kept_or_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, small: bool) -> None:
-    if small:
-        monkeypatch.setattr(run, "PART_BYTES", (500, 500))
+def test_every_post_is_kept_or_counted(tmp_path: Path) -> None:
     counts = prepare_dump(
         write_dump(tmp_path / "site", *MESSY_POSTS), tmp_path / "out", **make_single_split_options("finetune")
     )

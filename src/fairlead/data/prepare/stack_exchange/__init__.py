@@ -14,24 +14,15 @@ __all__ = ["Answer", "Question", "StackExchangeOptions", "answer_score", "posts_
 
 
 def write(
-    files: Sequence[Path],
-    folder: Path,
-    options: StackExchangeOptions,
-    seed: int,
-    say: Callable[[str], None],
-    *,
-    workers: int | None = None,
+    files: Sequence[Path], folder: Path, options: StackExchangeOptions, seed: int, say: Callable[[str], None]
 ) -> dict[str, Any]:
-    """Write the non-empty Parquet outputs into ``folder``, including ``authors.parquet`` if there is a
-    ``Users.xml``.
+    """Write the non-empty Parquet outputs into ``folder``, and ``authors.parquet`` if there is a ``Users.xml``.
 
-    ``files`` come from `posts_files`. ``workers`` is the number of processes, by default one per core, and does not
-    affect the output. An interrupted call resumes from the finished work in ``folder/.work``. Returns the number of
-    posts ``read``, ``kept`` and ``dropped`` by reason, and statistics on the ``splits``, ``pairs`` and answer
-    ``scores``.
+    ``files`` come from `posts_files`. Returns the number of posts ``read``, ``kept`` and ``dropped`` by reason, and
+    statistics on the ``splits``, ``pairs`` and answer ``scores``.
 
     Raises DataError for a damaged archive, invalid XML (see ``options.on_error``) or a full disk.
     """
-    from .run import prepare
+    from .convert import convert_dump
 
-    return prepare(files, folder, options, seed, say, workers or 0)
+    return convert_dump(files, folder, options, seed, say)

@@ -1,20 +1,18 @@
-"""Finds the sites in a dump, unpacks them, and splits their files into byte ranges that contain whole rows."""
+"""Finds the sites in a dump, and unpacks their archives."""
 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from fairlead.data.sources import atomic_write, find_files
-from fairlead.data.sources.files import COMPRESSED, open_bytes
+from fairlead.data.sources import find_files
+from fairlead.data.sources.files import COMPRESSED
 from fairlead.errors import DataError
 
-ROW = b"<row "
 _POSTS, _LINKS, _USERS = _TABLES = "Posts.xml", "PostLinks.xml", "Users.xml"
 _OTHER_TABLES = ("Badges", "Comments", "PostHistory", "Tags", "Votes")
-_BLOCK = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,16 +22,6 @@ class Site:
     links: Path | None
     """The site's PostLinks.xml, if the dump has one."""
     users: Path | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class ByteRange:
-    """A byte range of a file that contains only whole rows. Each row belongs to exactly one range."""
-
-    path: Path
-    start: int
-    end: int
-    is_last: bool
 
 
 def posts_files(path: str | Path) -> list[Path]:
@@ -63,15 +51,14 @@ def find_sites(files: Sequence[Path], unpacked: Path, say: Callable[[str], None]
     combined into one site.
     """
     tables_by_site: dict[tuple[Path, str], dict[str, Path]] = {}
-    for number, file in enumerate(files):
+    for file in files:
         if file.suffix == ".7z":
             name = file.stem.removesuffix("-Posts").removesuffix("-PostLinks").removesuffix("-Users")
             tables = {table.name: table for table in _unpack(file, unpacked / file.stem, say)}
         else:
             name = file.resolve().parent.name
             table = _get_plain_name(file)
-            plain = _decompress(file, unpacked / str(number) / name / table) if file.suffix in COMPRESSED else file
-            tables = {table if table in _TABLES else _POSTS: plain}
+            tables = {table if table in _TABLES else _POSTS: file}
         tables_by_site.setdefault((file.parent, name), {}).update(tables)
     return [
         Site(name, tables[_POSTS], tables.get(_LINKS), tables.get(_USERS))
@@ -82,19 +69,6 @@ def find_sites(files: Sequence[Path], unpacked: Path, say: Callable[[str], None]
 
 def _get_plain_name(file: Path) -> str:
     return file.stem if file.suffix in COMPRESSED else file.name
-
-
-def _decompress(file: Path, target: Path) -> Path:
-    """Decompress a table once, because it is read in byte ranges."""
-    if not target.exists():
-        with atomic_write(target) as output:
-            output.writelines(_read_blocks(file))
-    return target
-
-
-def _read_blocks(file: Path) -> Iterator[bytes]:
-    with open_bytes(file) as source:
-        yield from iter(lambda: source.read(_BLOCK), b"")
 
 
 def _unpack(archive: Path, folder: Path, say: Callable[[str], None]) -> list[Path]:
@@ -128,26 +102,3 @@ def _unpack(archive: Path, folder: Path, say: Callable[[str], None]) -> list[Pat
     if not tables:
         raise DataError(f"{archive} contains no {_POSTS}", "check that it is a Stack Exchange data dump archive")
     return tables
-
-
-def split_into_ranges(path: Path, size: int) -> list[ByteRange]:
-    """Split a file into ranges of about ``size`` bytes, with each boundary at the start of a row."""
-    end = path.stat().st_size
-    starts = [0]
-    with path.open("rb") as file:
-        for boundary in range(size, end, size):
-            if boundary <= starts[-1]:
-                continue  # The previous row is longer than a whole range.
-            file.seek(boundary)
-            tail = b""
-            offset = boundary
-            while block := file.read(_BLOCK):
-                index = (tail + block).find(ROW)
-                if index >= 0:
-                    starts.append(offset - len(tail) + index)
-                    break
-                offset += len(block)
-                tail = (tail + block)[1 - len(ROW) :]
-            else:
-                break
-    return [ByteRange(path, a, b, b == end) for a, b in zip(starts, [*starts[1:], end], strict=True)]

@@ -1,22 +1,20 @@
-"""The last pass, which converts the questions of one partition into rows of each output file."""
+"""Turns questions into the rows of each output, and writes those as Parquet files."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import numpy
 import pyarrow
+from pyarrow import parquet
 
 from fairlead.data.sources import Counts, atomic_write
 
 from .options import StackExchangeOptions
 from .questions import Answer, Question, sample_pairs, select_demonstrations
-from .resolve import REPEATED
-from .scatter import BY_DATE, COMPRESSED
 
 _STRING = pyarrow.string()
 _INTEGER = pyarrow.int64()
@@ -44,76 +42,37 @@ SCHEMAS = {
     "heldout_sft": pyarrow.schema(_SFT),
     "heldout_preference": pyarrow.schema(_PREFERENCE),
     "heldout_prompts": pyarrow.schema(_PROMPTS),
+    "authors": pyarrow.schema(dict.fromkeys(("site", "author", "name"), _STRING)),
 }
-_ROWS_IN_BATCH = 2048
+_ROWS_IN_GROUP = 8192
+
+NamedRows = tuple[str, Sequence[Mapping[str, Any]]]
+"""The name of an output, and some of its rows."""
 
 
-def emit(target: Path, questions: Path, resolved: Path, options: StackExchangeOptions, seed: int) -> dict[str, Any]:
-    """Write a partition's rows to ``TARGET-NAME.arrow`` for each non-empty output, and return the counts."""
-    counts = Counts()
-    pairs = Counts()
-    splits = Counter[str]()
-    scores = Counter[str]()
-    merged = Counter[str]()
-    row_counts = Counter[str]()
-    buffers: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
-    writers: dict[str, pyarrow.RecordBatchFileWriter] = {}
+def write_outputs(folder: Path, batches: Iterable[NamedRows]) -> None:
+    """Stream the rows into ``NAME.parquet``. An output without rows gets no file."""
+    buffers = defaultdict[str, list[Mapping[str, Any]]](list)
+    writers: dict[str, parquet.ParquetWriter] = {}
     with ExitStack() as stack:
 
         def flush(name: str) -> None:
             if name not in writers:
-                sink = stack.enter_context(atomic_write(target.with_name(f"{target.name}-{name}.arrow")))
-                writers[name] = stack.enter_context(pyarrow.ipc.new_file(sink, SCHEMAS[name], options=COMPRESSED))
-            writers[name].write_batch(pyarrow.RecordBatch.from_pylist(buffers[name], schema=SCHEMAS[name]))
-            row_counts[name] += len(buffers[name])
-            buffers[name].clear()
+                file = stack.enter_context(atomic_write(folder / f"{name}.parquet"))
+                writers[name] = stack.enter_context(parquet.ParquetWriter(file, SCHEMAS[name], compression="zstd"))
+            writers[name].write_table(pyarrow.Table.from_pylist(buffers.pop(name), schema=SCHEMAS[name]))
 
-        for question, split in _assign_splits(
-            questions, numpy.load(resolved.with_suffix(".npy")), list(options.shares)
-        ):
-            if split is None:
-                counts.dropped["duplicate question"] += 1
-                counts.dropped["answer of a dropped question"] += len(question.answers)
-                continue
-            posts = (question, *question.answers)
-            counts.kept += len(posts)
-            counts.notes["licence by date"] += sum(BY_DATE in (post.licence or "") for post in posts)
-            counts.notes["author unknown"] += sum(post.author is None for post in posts)
-            splits[split] += 1
-            scores.update(str(answer.score) for answer in question.answers)
-            for name, rows in _build_rows(question, split, options, seed, pairs, merged):
-                buffers[name] += rows
-                if len(buffers[name]) >= _ROWS_IN_BATCH:
-                    flush(name)
+        for name, rows in batches:
+            buffers[name] += rows
+            if len(buffers[name]) >= _ROWS_IN_GROUP:
+                flush(name)
         for name in [name for name, rows in buffers.items() if rows]:
             flush(name)
-    return {
-        "counts": counts.as_dict(),
-        "pairs": pairs.as_dict(),
-        "splits": dict(splits),
-        "scores": dict(scores),
-        "merged": dict(merged),
-        "rows": dict(row_counts),
-    }
 
 
-def _assign_splits(path: Path, resolved: numpy.ndarray, names: Sequence[str]) -> Iterator[tuple[Question, str | None]]:
-    """Yield each question with the name of its split, or with None if it repeats another question."""
-    keys = iter(numpy.load(path.with_suffix(".npy")))
-    with pyarrow.memory_map(f"{path}.arrow") as source, pyarrow.ipc.open_file(source) as file:
-        for index in range(file.num_record_batches):
-            for row in file.get_batch(index).to_pylist():
-                _, place, split = next(keys)
-                position = int(numpy.searchsorted(resolved["place"], place))
-                if position < len(resolved) and resolved["place"][position] == place:
-                    split = resolved["split"][position]
-                row |= {"answers": tuple(Answer(**answer) for answer in row["answers"]), "tags": tuple(row["tags"])}
-                yield Question(**row), None if split == REPEATED else names[int(split)]
-
-
-def _build_rows(
+def build_rows(
     question: Question, split: str, options: StackExchangeOptions, seed: int, pairs: Counts, merged: Counter[str]
-) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+) -> Iterator[NamedRows]:
     """Yield the name of each output and the question's rows for it. Identical answers are merged and counted."""
     question_columns = {
         "site": question.site,
