@@ -141,6 +141,12 @@ def test_no_component_imports_from_a_higher_layer() -> None:
     assert violations == []
 
 
+def test_loading_imports_neither_the_verdict_nor_the_packages_that_use_it() -> None:
+    above = ("fairlead.results.diagnostics", *(f"fairlead.models.{name}" for name in ("merge", "saving", "roles")))
+    paths = (PACKAGE / "models" / "loading").glob("*.py")
+    assert [(path.name, name) for path in paths for _, name in list_imports(path) if name.startswith(above)] == []
+
+
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     """An import inside a function counts, because it can only hide a cycle."""
     paths = {get_module_name(path): path for path in MODULES}

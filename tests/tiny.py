@@ -14,7 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.config import AdapterSection, ScratchSection
 from fairlead.data.rendering.render import Tree
-from fairlead.models.loading.load import Base, build, prepare, train_tokenizer
+from fairlead.models.loading.load import Base, prepare
+from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.models.roles import Models
 from fairlead.rollout.sampling.decoding import decoding
 

@@ -10,7 +10,7 @@ from benchmarks.gpu.checks import Found, Place, Skipped
 from benchmarks.gpu.little import gradients_of, largest, policy, relative, trees
 from torch import Tensor
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask

@@ -16,10 +16,11 @@ from benchmarks.gpu.little_runs import Rows, recipe, write_rows
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
-from fairlead.models.loading.load import load_base, prepare
+from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.vllm.local import VllmSampler, close_engine
 from fairlead.run.memory.meta import META, build_meta_base

@@ -15,11 +15,11 @@ from benchmarks.gpu.little import largest
 from benchmarks.gpu.little_runs import Rows, spell
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
-from fairlead.models.loading.load import load_base
 from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.rewards import RoleReward, open_model

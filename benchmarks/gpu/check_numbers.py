@@ -11,7 +11,7 @@ from benchmarks.gpu.checks import Found, Place, Skipped
 from benchmarks.gpu.little import gradients_of, largest, policy, relative, trees
 from torch import Tensor
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.ops.logprobs import token_logprobs
 
 ROWS, VOCABULARY = 300, 20_000

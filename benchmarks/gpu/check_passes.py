@@ -11,7 +11,7 @@ from benchmarks.gpu.check_attention import TIMES
 from benchmarks.gpu.checks import Found, Place, Skipped
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.roles import Models
 from fairlead.ops.compilation import count_graphs

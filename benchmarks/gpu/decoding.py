@@ -66,9 +66,10 @@ def _measure(wave: str, name: str, path: str, device: str, quantize: str, *limit
 
     from fairlead.config import ModelSection
     from fairlead.data.rendering.render import Renderer
-    from fairlead.models.loading.load import load_base, load_tokenizer
+    from fairlead.models.loading.tokenizer import load_tokenizer
     from fairlead.models.precision import choose_autocast_dtype
     from fairlead.models.roles import Models
+    from fairlead.models.start import load_base
     from fairlead.rollout.engines.native import NativeSampler
     from fairlead.rollout.sampling.decoding import release_sampling_memory
     from fairlead.types import Prompt, Sampling

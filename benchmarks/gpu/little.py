@@ -128,7 +128,7 @@ def trees(shared: bool = True) -> list[Tree]:
 
 def gradients_of(models: Models, batch: TokenBatch) -> tuple[float, dict[str, Tensor]]:
     """Return a loss that gives every response token its own random weight, and its gradients."""
-    from fairlead.data.pack import split_by_response
+    from fairlead.data.batching.pack import split_by_response
 
     batch = batch.to(models.device)
     with models.use("policy"):

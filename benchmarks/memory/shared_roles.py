@@ -32,7 +32,7 @@ from benchmarks.common import results_file
 import fairlead
 from fairlead.algorithms import find
 from fairlead.config import ScratchSection
-from fairlead.models.loading.load import build, train_tokenizer
+from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import plan_run
 from fairlead.run.settings.resolve import resolve

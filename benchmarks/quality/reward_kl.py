@@ -30,8 +30,9 @@ import fairlead
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Tree
 from fairlead.evaluation.responses import compute_best_of_kl
-from fairlead.models.loading.load import load_base, load_recipe_tokenizer
+from fairlead.models.loading.load import load_recipe_tokenizer
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.results.diagnostics.diversity import distinct_n
 from fairlead.results.diagnostics.statistics import estimate_mean
 from fairlead.rollout.engines.native import NativeSampler

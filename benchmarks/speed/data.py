@@ -30,7 +30,7 @@ REMARK = (
 )
 LOAD = """
 import json, os, sys, time
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.types import Demonstration, Preference
 def memory(name): return int(open("/proc/self/status").read().partition(name)[2].split()[0]) * 1024
 before, began = memory("VmRSS:"), time.process_time()
@@ -39,7 +39,7 @@ print(json.dumps([len(records), time.process_time() - began, memory("VmHWM:") - 
 """
 NEAR = """
 import json, sys, time
-from fairlead.data.near_duplicates import near_duplicates
+from fairlead.data.filtering.near_duplicates import near_duplicates
 job = json.load(open(sys.argv[1]))
 began = time.process_time()
 found = near_duplicates(job["records"], job["similarity"])

@@ -12,6 +12,7 @@ from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.loading import load
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.rollout.engines import open_sampler
 from fairlead.types import Prompt, Sampling
 
@@ -22,7 +23,7 @@ Sample = Callable[[list[str], Sampling, int], int]
 def open_engine(job: dict[str, Any]) -> Sample:
     section = ModelSection(path=job["model"], adapter=AdapterSection(rank=job["rank"]), **job["options"])
     tokenizer, template = load.load_recipe_tokenizer(section, ())
-    base = load.load_base(section, tokenizer, template, seed=0, device=torch.device("cpu"))
+    base = load_base(section, tokenizer, template, seed=0, device=torch.device("cpu"))
     models = Models(base, ("policy",), adapter=section.adapter)
     renderer = Renderer(tokenizer, max_length=512, max_prompt_length=128)
     sampler = open_sampler(job["engine"], models, renderer, rows=job["rows"])

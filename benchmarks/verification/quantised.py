@@ -18,7 +18,8 @@ import torch
 from torch import Tensor
 
 from fairlead.config import ModelSection
-from fairlead.models.loading.load import load_base, load_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
+from fairlead.models.start import load_base
 
 LENGTH, ROWS = 256, 4
 THRESHOLDS = {"LLM.int8, threshold 6": 6.0, "LLM.int8, threshold 0": 0.0}

@@ -1,6 +1,6 @@
 """Collects the tables of a walk-through that span a whole pipeline. walkthrough.py covers its single runs.
 
-    make bench NAME=walkthrough-tables ARGS="raft runs/hh-raft --metrics score,hash,kl,distinct_2,length"
+    make bench NAME=walkthrough-tables ARGS="raft runs/raft --metrics score,hash,kl,distinct_2,length"
 
 This writes benchmarks/results/walkthrough-NAME-tables.json and prints each table that the pipeline has data for: the
 evaluation stage, the rounds of RAFT runs, the implicit rewards of DPO runs, and the baselines of reward models.
@@ -21,7 +21,7 @@ from benchmarks.quality.judge import is_sound, match_embeddings
 from benchmarks.walkthroughs.walkthrough import format_estimate, format_table
 
 import fairlead
-from fairlead.data.filters import get_turn_texts
+from fairlead.data.filtering.filters import get_turn_texts
 from fairlead.results.diagnostics.statistics import estimate_change
 
 ROUND_METRICS = {"objective/scores": "reward", "rollout/length": "length", "rollout/distinct_2": "distinct-2"}

@@ -17,7 +17,13 @@ from tests.end_to_end.rows import PAIRS, SCRATCH, SETTINGS
 from torch import Tensor
 
 from fairlead.algorithms import cpo, dpo, find, kto, orpo, reward, sft, simpo
-from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, split_by_response, token_batch
+from fairlead.data.batching.pack import (
+    labelled_batch,
+    preference_batch,
+    scatter_to_mask,
+    split_by_response,
+    token_batch,
+)
 from fairlead.data.rendering.render import Tree
 from fairlead.run.loading.build import PythonInputs, assemble
 from fairlead.run.loop.training_plan import plan_training

@@ -22,7 +22,7 @@ from fairlead.algorithms import bco, dpo, pretrain, reward, sft
 from fairlead.algorithms.shared.likelihood import nll
 from fairlead.algorithms.shared.offline.reference import measure
 from fairlead.algorithms.shared.offline.responses import pair_metrics
-from fairlead.data.pack import labelled_batch, preference_batch, scatter_to_mask, token_batch
+from fairlead.data.batching.pack import labelled_batch, preference_batch, scatter_to_mask, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.returns import gae
 from fairlead.rollout.measure import measure_tokens

@@ -14,7 +14,7 @@ from fairlead.algorithms import grpo, ppo, reinforce, rloo
 from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.shared.online.pretrain_mix import MixedSettings
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.data.pack import rollout_batch, split_by_response, token_batch, token_fields
+from fairlead.data.batching.pack import rollout_batch, split_by_response, token_batch, token_fields
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.measure import measure_tokens

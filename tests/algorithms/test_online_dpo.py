@@ -16,7 +16,7 @@ from tests.tiny import build_tiny_base, build_tiny_models, build_tiny_tokenizer,
 import fairlead
 from fairlead.algorithms import dpo, online_dpo
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, Shaper
-from fairlead.data.pack import preference_batch, split_by_response, token_batch
+from fairlead.data.batching.pack import preference_batch, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
 from fairlead.rollout.measure import measure_tokens

@@ -12,7 +12,7 @@ from torch import Tensor
 from fairlead.algorithms import grpo, ppo
 from fairlead.algorithms.shared.online.policy_loss import PolicySettings, policy_terms
 from fairlead.algorithms.shared.online.sampling import loss_inputs
-from fairlead.data.pack import rollout_batch
+from fairlead.data.batching.pack import rollout_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.collect import Experience
 from fairlead.types import Mean, Metrics, Outputs, RolloutBatch

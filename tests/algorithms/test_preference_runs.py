@@ -18,7 +18,7 @@ import fairlead
 from fairlead.algorithms import bco, dpo, kto, reward, sft
 from fairlead.algorithms.shared.offline import reference
 from fairlead.algorithms.shared.offline.reference import measure
-from fairlead.data.pack import labelled_batch, preference_batch, ranking_batch, token_batch
+from fairlead.data.batching.pack import labelled_batch, preference_batch, ranking_batch, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError, DataError
 from fairlead.models.roles import Models

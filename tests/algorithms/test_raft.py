@@ -12,7 +12,7 @@ from tests.tiny import build_tiny_models, collect_gradients, relative_error
 from fairlead.algorithms import raft, sft
 from fairlead.algorithms.settings.online import AdaptiveKL
 from fairlead.algorithms.shared.online.reward_shaping import Shaper
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.rollout.collect import Experience

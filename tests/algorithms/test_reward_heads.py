@@ -22,7 +22,7 @@ from fairlead.algorithms import reward
 from fairlead.algorithms.shared.offline import reward_data
 from fairlead.apps.conformance.staged import assemble_run
 from fairlead.apps.conformance.tasks import Task
-from fairlead.data.pack import preference_batch, ranking_batch
+from fairlead.data.batching.pack import preference_batch, ranking_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import DataError
 from fairlead.training.gradient import backward, total_counts

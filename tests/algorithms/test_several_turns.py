@@ -12,7 +12,7 @@ import fairlead
 from fairlead.algorithms.settings.responses import LengthSettings
 from fairlead.algorithms.shared.offline.reference import measure
 from fairlead.algorithms.shared.offline.responses import response_sums
-from fairlead.data.pack import preference_batch, token_batch
+from fairlead.data.batching.pack import preference_batch, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.types import Demonstration, Labelled, Preference, Prompt
 

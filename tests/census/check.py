@@ -10,7 +10,7 @@ import torch
 import transformers
 
 import fairlead
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.loading.load import prepare
 from fairlead.models.merge import merge

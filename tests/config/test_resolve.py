@@ -396,7 +396,7 @@ def test_a_directory_passed_as_a_recipe_is_an_error(tmp_path: Path) -> None:
         load_recipe(tmp_path, settings_of=settings_of)
 
 
-@pytest.mark.parametrize(("name", "kind"), [("sft", "recipe"), ("hh-tiny", "pipeline")])
+@pytest.mark.parametrize(("name", "kind"), [("sft", "recipe"), ("raft-tiny", "pipeline")])
 def test_a_local_file_shadows_a_built_in_file_but_a_folder_does_not(
     name: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

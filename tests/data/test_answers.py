@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fairlead.data.answers import RowResponses, read_responses
+from fairlead.data.reading.answers import RowResponses, read_responses
 from fairlead.errors import ConfigError, DataError
 
 

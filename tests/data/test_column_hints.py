@@ -2,7 +2,7 @@
 
 import pytest
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.types import Demonstration, Labelled, Preference
 
 ROWS = {

@@ -2,8 +2,8 @@
 
 import pytest
 
-from fairlead.data.conversations import find_openers
-from fairlead.data.heldout import prompt_key
+from fairlead.data.splitting.conversations import find_openers
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.results.tracking.upgrade import upgrade_manifest
 from fairlead.run.inputs.data import PythonInputs, follow_manifest, load_splits
 from fairlead.run.settings.resolve import resolve

@@ -5,9 +5,9 @@ from typing import Any, get_args
 import pytest
 
 from fairlead.config import FilterSection
-from fairlead.data.convert import PLURALS, convert, find_drop_reason, get_source_types, get_target_types
-from fairlead.data.filters import apply_filters
+from fairlead.data.filtering.filters import apply_filters
 from fairlead.data.formats import RecordType
+from fairlead.data.reading.convert import PLURALS, convert, find_drop_reason, get_source_types, get_target_types
 from fairlead.data.sources import Counts
 from fairlead.types import Demonstration, Labelled, Message, Preference, Prompt, Ranking, Record, Text
 

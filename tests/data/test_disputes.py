@@ -6,9 +6,9 @@ from random import Random
 import numpy as np
 import pytest
 
-from fairlead.data import disputes
-from fairlead.data.disputes import DISPUTED, find_disputed
-from fairlead.data.heldout import prompt_key
+from fairlead.data.filtering import disputes
+from fairlead.data.filtering.disputes import DISPUTED, find_disputed
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.run.inputs.data import PythonInputs, load_splits
 from fairlead.run.settings.resolve import resolve
 from fairlead.types import Demonstration, Labelled, Preference, Prompt

@@ -18,8 +18,8 @@ from tests.tiny import build_tiny_tokenizer
 from transformers import BertTokenizer
 
 from fairlead.config import FilterSection
-from fairlead.data import near_duplicates
-from fairlead.data.filters import (
+from fairlead.data.filtering import near_duplicates
+from fairlead.data.filtering.filters import (
     NUM_PROBE_RECORDS,
     Contamination,
     apply_filters,
@@ -28,7 +28,7 @@ from fairlead.data.filters import (
     find_training_problem,
     split_words,
 )
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import Counts

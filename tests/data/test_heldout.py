@@ -5,9 +5,9 @@ import pytest
 from tests.apps.align.files import LEARNS, prefer_kind, save_model
 
 import fairlead
-from fairlead.data.heldout import problem_key, prompt_key
-from fairlead.data.history import History
-from fairlead.data.variants import identify_prompts
+from fairlead.data.splitting.heldout import problem_key, prompt_key
+from fairlead.data.splitting.history import History
+from fairlead.data.splitting.variants import identify_prompts
 from fairlead.errors import ConfigError
 from fairlead.results.tracking import RunDirectory
 from fairlead.run.inputs.data import PythonInputs, follow_manifest, load_data

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fairlead.data.hh import Pair, format_transcript, parse_pair, parse_turns, read_pairs
+from fairlead.data.reading.hh import Pair, format_transcript, parse_pair, parse_turns, read_pairs
 from fairlead.data.sources import Counts, write_jsonl
 from fairlead.errors import DataError
 

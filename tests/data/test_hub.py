@@ -9,7 +9,7 @@ import datasets
 import huggingface_hub
 import pytest
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import HubId
 from fairlead.errors import DataError
 from fairlead.run.inputs.data import describe_unpinned, load_data

@@ -5,10 +5,10 @@ import json
 
 import pytest
 
-from fairlead.data.answers import read_responses
-from fairlead.data.comparisons import read_items
-from fairlead.data.filters import detect_record_type
-from fairlead.data.records import load_records, summarise_counts
+from fairlead.data.filtering.filters import detect_record_type
+from fairlead.data.reading.answers import read_responses
+from fairlead.data.reading.comparisons import read_items
+from fairlead.data.reading.records import load_records, summarise_counts
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Preference
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from fairlead.data.loader import SHUFFLE_CHUNK, DatasetSource, shuffle_indices
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.loader import SHUFFLE_CHUNK, DatasetSource, shuffle_indices
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.sampling import permutation
 from fairlead.types import TokenBatch

@@ -17,14 +17,14 @@ from tests.tiny import build_tiny_base
 
 import fairlead
 from fairlead.config import FilterSection
-from fairlead.data import mapped
-from fairlead.data.filters import apply_filters
-from fairlead.data.heldout import split_records
-from fairlead.data.lazy import LazyList, concatenate
-from fairlead.data.mapped import MappedStore
-from fairlead.data.records import load_records
+from fairlead.data.filtering.filters import apply_filters
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.trees import Tree
 from fairlead.data.sources import write_jsonl
+from fairlead.data.splitting.heldout import split_records
+from fairlead.data.storage import mapped
+from fairlead.data.storage.lazy import LazyList, concatenate
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.types import Demonstration, Preference, Prompt, Ranking
 
 ITEMS = [f"this is the item {number}" for number in range(100)]

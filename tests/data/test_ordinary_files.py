@@ -9,8 +9,8 @@ from typing import Any
 import openpyxl
 import pytest
 
-from fairlead.data.filters import detect_record_type
-from fairlead.data.records import load_records
+from fairlead.data.filtering.filters import detect_record_type
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import read_source
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Preference, Prompt

@@ -9,7 +9,7 @@ from tests.data.chat_templates import CHATML, build_byte_level_tokenizer
 
 import fairlead
 from fairlead.config.schema import SYSTEM_PROMPT_KEY
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import read_rows
 from fairlead.errors import DataError

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from fairlead.data.pack import (
+from fairlead.data.batching.pack import (
     best_fit,
     micro_batches,
     pack_text,
@@ -22,7 +22,7 @@ from fairlead.data.pack import (
     split_by_response,
     token_batch,
 )
-from fairlead.data.prefixes import common_prefix
+from fairlead.data.batching.prefixes import common_prefix
 from fairlead.data.rendering.render import Tree
 from fairlead.types import TokenBatch
 

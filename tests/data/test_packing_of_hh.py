@@ -9,8 +9,8 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
-from fairlead.data.pack import best_fit, packing_report, token_batch
-from fairlead.data.records import load_records
+from fairlead.data.batching.pack import best_fit, packing_report, token_batch
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.types import Preference
 

@@ -6,7 +6,7 @@ from tests.end_to_end.scripted_runs import MOSTLY_HELPS
 from tests.scripted import save_scripted_model
 
 import fairlead
-from fairlead.data import parsed
+from fairlead.data.storage import parsed
 from fairlead.run.inputs import data as run_data
 from fairlead.run.inputs.data import PythonInputs, load_splits
 from fairlead.run.settings.resolve import resolve

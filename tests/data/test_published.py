@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from fairlead.data.filters import detect_record_type
-from fairlead.data.records import load_records
+from fairlead.data.filtering.filters import detect_record_type
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.templates import render_turns
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Preference

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from fairlead.data.formats import FORMATS
-from fairlead.data.heldout import prompt_key, split_records
-from fairlead.data.record_sources import has_heldout
-from fairlead.data.records import RecordType, load_records, summarise_counts
-from fairlead.data.row_parser import parse_row
+from fairlead.data.reading.record_sources import has_heldout
+from fairlead.data.reading.records import RecordType, load_records, summarise_counts
+from fairlead.data.reading.row_parser import parse_row
 from fairlead.data.sources import Row
+from fairlead.data.splitting.heldout import prompt_key, split_records
 from fairlead.errors import ConfigError, DataError
 from fairlead.types import Demonstration, Message, Preference, Prompt, Text
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from fairlead.data.formats import RecordType
-from fairlead.data.records import load_records, summarise_counts
+from fairlead.data.reading.records import load_records, summarise_counts
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Record, Text
 

@@ -18,7 +18,7 @@ import pandas
 import pyarrow
 import pytest
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import Row, read_source
 from fairlead.data.sources.hub import hub_rows
 from fairlead.errors import DataError

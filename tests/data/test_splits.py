@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from fairlead.data.splits import assign_fold, assign_split, keyed_hash
+from fairlead.data.splitting.splits import assign_fold, assign_split, keyed_hash
 from fairlead.errors import ConfigError
 
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fairlead.data.reading.text import find_text_files, read_documents, split_text, strip_gutenberg
 from fairlead.data.sources import Counts
-from fairlead.data.text import find_text_files, read_documents, split_text, strip_gutenberg
 from fairlead.errors import DataError
 
 BOOK = """The Project Gutenberg EBook of Sand, by A. Nobody

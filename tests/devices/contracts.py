@@ -11,9 +11,9 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.config import ModelSection, OptimSection
-from fairlead.models.loading.load import load_base
 from fairlead.models.loading.pretrained import read_model
 from fairlead.models.loading.quantize import quantise_on
+from fairlead.models.start import load_base
 from fairlead.training.optim import Optimizer
 from fairlead.utils import devices
 from tests.census.check import read_fallbacks, train

@@ -8,8 +8,8 @@ import torch
 import fairlead
 from fairlead.config import ModelSection
 from fairlead.models.backend import Backend
-from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.ops import compilation
 from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.run.loading import compilation as choice

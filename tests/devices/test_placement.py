@@ -12,7 +12,7 @@ from torch import nn
 
 from fairlead.algorithms import find
 from fairlead.config import OptimSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.models.fast.attention import Forest
 from fairlead.models.fast.gpu_attention import build_block_mask
 from fairlead.run.loading.build import PythonInputs, assemble

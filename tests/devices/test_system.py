@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fairlead.apps.doctor import run_doctor
-from fairlead.rollout.rewards.calls import import_function
+from fairlead.rollout.rewards.calls import load_function
 from fairlead.rollout.rewards.settings import FunctionSource, ModelSource, parse_source
 from fairlead.utils import files, system
 
@@ -62,7 +62,7 @@ def test_a_drive_letter_is_not_a_module(tmp_path):
     for function in ("r:score", r"C:\code\rewards.py:score"):
         assert parse_source(function) == FunctionSource(function=function)
     (tmp_path / "rewards.py").write_text("def score(outputs):\n    return list(map(len, outputs))\n")
-    assert import_function(f"{tmp_path / 'rewards.py'}:score")(outputs=["abc"]) == [3]
+    assert load_function(f"{tmp_path / 'rewards.py'}:score")(outputs=["abc"]) == [3]
 
 
 def test_a_legacy_console_prints_any_text_and_an_unexpected_error_points_to_doctor():

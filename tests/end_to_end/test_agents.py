@@ -27,7 +27,7 @@ from fairlead.apps.conformance.tasks import Partner, talk_to_partner
 from fairlead.apps.studio.responses import read_responses
 from fairlead.data.sources import write_jsonl
 from fairlead.errors import ConfigError, TrainingError
-from fairlead.models.loading.load import train_tokenizer
+from fairlead.models.loading.scratch import train_tokenizer
 from fairlead.ops.sampling import stream_key
 from fairlead.results.report.ending import format_run_summary
 

@@ -22,8 +22,9 @@ from fairlead.config import ModelSection
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError
 from fairlead.evaluation import evaluate
-from fairlead.models.loading.load import load_base, load_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.rollout.measure import measure_tokens
 
 ADAPTER = {"rank": 2}

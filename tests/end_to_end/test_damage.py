@@ -368,5 +368,5 @@ def test_later_greedy_responses_are_scored_only_on_request_and_as_if_at_once(sta
     partly_scored, scored_later, scored_at_once = records
     assert scored_later == scored_at_once
     for side in ("start", "model"):
-        assert ["disfluent" in each["defects"] for each in partly_scored[side]["greedy"]] == [True] * 16 + [False] * 16
-        assert all("disfluent" in each["defects"] for each in scored_later[side]["greedy"])
+        assert ["off_topic" in each["defects"] for each in partly_scored[side]["greedy"]] == [True] * 16 + [False] * 16
+        assert all("off_topic" in each["defects"] for each in scored_later[side]["greedy"])

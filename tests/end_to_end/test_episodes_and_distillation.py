@@ -16,7 +16,7 @@ from fairlead.apps.studio.responses import read_responses
 from fairlead.errors import ConfigError
 from fairlead.inference.chat import chat
 from fairlead.inference.chat.session import ChatSession
-from fairlead.models.loading.load import train_tokenizer
+from fairlead.models.loading.scratch import train_tokenizer
 from fairlead.rollout.episodes.toolbox import Toolbox
 
 pytestmark = pytest.mark.whole_runs

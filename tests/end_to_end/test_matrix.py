@@ -20,9 +20,11 @@ from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer, randomize_wei
 import fairlead
 from fairlead.config import AdapterSection, ModelSection, ScratchSection
 from fairlead.errors import ConfigError
-from fairlead.models.loading.load import build, load_base, prepare, train_tokenizer
+from fairlead.models.loading.load import prepare
+from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from fairlead.rollout.rewards import open_model
 
 pytestmark = pytest.mark.whole_runs

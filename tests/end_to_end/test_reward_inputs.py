@@ -11,7 +11,7 @@ from tests.scripted import START, build_tokenizer, save_scripted_model, write_ch
 
 import fairlead
 from fairlead.algorithms.shared.teacher import _check_end_token, _compare_vocabularies
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import read_rows, tables
 from fairlead.errors import DataError

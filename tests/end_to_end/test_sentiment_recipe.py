@@ -11,7 +11,7 @@ from tests.end_to_end.sentiment import save_tiny_task, write_reviews
 
 import fairlead
 from fairlead.data.prepare import prepare
-from fairlead.data.prepared import prepare_in_cache
+from fairlead.data.reading.prepared import prepare_in_cache
 from fairlead.errors import ConfigError, DataError
 from fairlead.run.inputs.data import PythonInputs, load_data
 from fairlead.run.settings.resolve import resolve

@@ -1,4 +1,4 @@
-"""The built-in pipelines, reduced to a few seconds, run every stage from the raw data to the report."""
+"""Whole pipelines, reduced to a few seconds, run every stage from the raw data to the report."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from fairlead.apps.pipeline import run_pipeline
 
+PIPELINES = Path(__file__).with_name("pipelines")
 needs_data = pytest.mark.skipif("FAIRLEAD_DATA" not in os.environ, reason="FAIRLEAD_DATA names no folder of real data")
 
 
@@ -54,7 +55,9 @@ def check_summary(summary: dict[str, Any]) -> None:
 @needs_data
 @pytest.mark.slow
 def test_hh_tiny_runs_from_the_raw_transcripts_to_the_report(tmp_path: Path) -> None:
-    check_summary(run_pipeline("hh-tiny", make_tiny_settings(tmp_path, "hh-rlhf/harmless-base/test.jsonl.gz")))
+    check_summary(
+        run_pipeline(PIPELINES / "hh-tiny.yaml", make_tiny_settings(tmp_path, "hh-rlhf/harmless-base/test.jsonl.gz"))
+    )
     prepared = json.loads((tmp_path / "tiny" / "prepared" / "manifest.json").read_text())
     assert prepared["counts"]["read"] == 1600
     assert prepared["counts"]["dropped"] == {"empty response": 4, "two turns of the same role running": 4}
@@ -81,7 +84,7 @@ def test_hh_raft_tiny_runs_from_the_raw_transcripts_to_the_evaluation(tmp_path: 
         overrides |= {f"stages.{run}.raft.rollout_size": 4, f"stages.{run}.raft.max_new_tokens": 8}
         overrides |= {f"stages.{run}.raft.num_samples": 2, f"stages.{run}.raft.max_empty": 1.0}
     overrides |= {"stages.raft.train.eval_every": 2, "stages.raft.raft.num_eval_prompts": 4}
-    summary = run_pipeline("hh-raft-tiny", overrides)
+    summary = run_pipeline(PIPELINES / "hh-raft-tiny.yaml", overrides)
     assert {"sft", *runs, "reward", "second"} == set(summary["models"])
     folder = tmp_path / "tiny"
     lines = (folder / "raft" / "metrics.jsonl").read_text("utf-8").splitlines()
@@ -95,7 +98,7 @@ def test_hh_raft_tiny_runs_from_the_raw_transcripts_to_the_evaluation(tmp_path: 
 @pytest.mark.slow
 @needs_data
 def test_stack_exchange_tiny_runs_from_the_raw_dumps_to_the_report(tmp_path: Path) -> None:
-    check_summary(run_pipeline("stack-exchange-tiny", make_tiny_settings(tmp_path, "stackexchange")))
+    check_summary(run_pipeline(PIPELINES / "stack-exchange-tiny.yaml", make_tiny_settings(tmp_path, "stackexchange")))
     prepared = json.loads((tmp_path / "tiny" / "prepared" / "manifest.json").read_text())
     assert prepared["counts"]["read"] == 2354 + 592 + 624 + 1986
     sample = json.loads((tmp_path / "tiny" / "sft" / "samples.jsonl").read_text("utf-8").split("\n")[0])
@@ -112,7 +115,7 @@ def test_stack_llama_tiny_runs_from_the_raw_dumps_over_a_merged_adapter_to_the_r
         key.replace("pretrain", "llama"): value for key, value in common.items() if ".pretrain." in key
     }
     overrides = {key: value for key, value in overrides.items() if ".pretrain." not in key}
-    summary = run_pipeline("stack-llama-tiny", {**overrides, "stages.ppo.ppo.min_response_limit": 4})
+    summary = run_pipeline(PIPELINES / "stack-llama-tiny.yaml", {**overrides, "stages.ppo.ppo.min_response_limit": 4})
     assert summary["status"] == "finished"
     assert set(summary["models"]) == {"sft", "ppo", "dpo", "reward"}
     folder = tmp_path / "tiny"

@@ -4,6 +4,7 @@ import io
 import json
 import random
 import tarfile
+from pathlib import Path
 from statistics import fmean
 
 import py7zr
@@ -28,6 +29,7 @@ from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import ConfigError
 from fairlead.evaluation.heldout_baselines import compare_with_baselines
 
+PIPELINES = Path(__file__).with_name("pipelines")
 WORDS = ("tea", "milk", "malt", "hops", "bean", "cup", "brew", "foam")
 
 
@@ -128,7 +130,7 @@ def read_rows(path):
 def test_raft_selects_responses_with_a_hash_unless_they_are_filtered(run, tmp_path):
     small = {"shared.raft.rollout_size": 8, "shared.raft.epochs": 1, "shared.raft.num_eval_prompts": 2}
     small |= {"stages.evaluation.num_prompts": 2, "stages.evaluation.max_new_tokens": 4}
-    summary = run("hh-raft", ["test.jsonl.gz"], ["sft", "reward", "unfiltered", "filtered"], small)
+    summary = run(PIPELINES / "hh-raft.yaml", ["test.jsonl.gz"], ["sft", "reward", "unfiltered", "filtered"], small)
 
     def measure_hash_share(stage, file):
         return fmean("#" in row["response"] for row in read_rows(tmp_path / stage / "rounds" / "000" / file))
@@ -182,7 +184,9 @@ def test_dpo_continues_the_4_bit_adapter_and_is_merged_into_a_plain_model(run, t
 @pytest.mark.slow
 def test_stackllama_compares_its_reward_model_with_the_baselines_and_runs_ppo_in_8_bits(run, tmp_path):
     small = {"stages.ppo.ppo.rollout_size": 4, "stages.ppo.ppo.max_new_tokens": 4, "stages.ppo.ppo.num_eval_prompts": 2}
-    result = run("stack-exchange-rlhf", DUMPS, ["sft", "reward", "ppo"], small)["baselines"]["baselines"]
+    result = run(PIPELINES / "stack-exchange-rlhf.yaml", DUMPS, ["sft", "reward", "ppo"], small)["baselines"][
+        "baselines"
+    ]
     counts = read_json(tmp_path / "reward" / "manifest.json")["data"]
     assert result["train_pairs"] == counts["train"]["kept"] < counts["train"]["read"]
     assert result["accuracy"]["n"] == counts["eval"]["kept"]

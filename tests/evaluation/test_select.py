@@ -12,7 +12,7 @@ import torch
 from tests.end_to_end.rows import DEMONSTRATIONS, PROMPTS, SCRATCH, build_run_settings, write_jsonl_rows
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.errors import ConfigError, DataError
 from fairlead.inference.samples.generate import generate
 from fairlead.inference.samples.score_samples import score_samples

@@ -31,7 +31,7 @@ def test_the_hinge_loss_matches_the_paper() -> None:
 
 
 def _make_pair_batch(logprobs: list[float]):
-    from fairlead.data.pack import preference_batch
+    from fairlead.data.batching.pack import preference_batch
     from fairlead.data.rendering.render import Tree
     from fairlead.types import Outputs
 

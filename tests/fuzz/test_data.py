@@ -19,8 +19,8 @@ from pyarrow import feather, parquet
 
 from fairlead.data.formats import FORMATS, RecordType
 from fairlead.data.prepare import KINDS, prepare
-from fairlead.data.records import load_records
-from fairlead.data.row_parser import parse_row
+from fairlead.data.reading.records import load_records
+from fairlead.data.reading.row_parser import parse_row
 from fairlead.data.sources import Row, read_source
 from fairlead.rollout.rows import read_samples
 from tests.fuzz.hostile import allow_fairlead_errors, check_property, forbid_writes_outside, mutate_bytes, texts, values

@@ -13,9 +13,11 @@ import torch
 import fairlead
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
-from fairlead.models.loading.load import load_base, load_recipe_tokenizer, load_tokenizer
+from fairlead.models.loading.load import load_recipe_tokenizer
 from fairlead.models.loading.pretrained import read_config
-from fairlead.models.merge.tensors import Tensors
+from fairlead.models.loading.tensors import Tensors
+from fairlead.models.loading.tokenizer import load_tokenizer
+from fairlead.models.start import load_base
 from tests.tiny import CPU, build_tiny_base
 
 SOURCES = sorted(Path(fairlead.__file__).parent.rglob("*.py"))

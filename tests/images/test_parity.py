@@ -4,8 +4,8 @@ import pytest
 import torch
 from transformers import AutoModelForImageTextToText
 
-from fairlead.data.pack import token_batch
-from fairlead.data.records import load_records
+from fairlead.data.batching.pack import token_batch
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Tree
 from fairlead.models import image_inputs
 from fairlead.rollout.engines.native import NativeSampler

@@ -12,7 +12,7 @@ from PIL import ExifTags, Image, ImageOps, JpegImagePlugin
 from transformers import AutoTokenizer
 
 import fairlead
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources.write import write_jsonl
 from fairlead.errors import DataError, Terminated
 from fairlead.images import codec, store

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.errors import DataError
 from fairlead.images.locations import use_image_settings
 from fairlead.images.markers import list_digests

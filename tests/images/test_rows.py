@@ -11,12 +11,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from fairlead.data.filters import find_duplicates
-from fairlead.data.heldout import prompt_key
-from fairlead.data.prefixes import common_prefix
-from fairlead.data.records import load_records
+from fairlead.data.batching.prefixes import common_prefix
+from fairlead.data.filtering.filters import find_duplicates
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Tree
 from fairlead.data.sources.write import write_jsonl, write_parquet
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import DataError
 from fairlead.images.markers import ImageKey, keep_last, list_digests, to_marker
 from fairlead.images.store import open_image, store_image

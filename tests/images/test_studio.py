@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.images.markers import list_digests
 from fairlead.images.store import open_image
 from fairlead.types import Preference

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.models.loading.load import Base, load_base
+from fairlead.models.loading.load import Base
+from fairlead.models.start import load_base
 from tests.tiny import (
     CPU,
     build_tiny_base,

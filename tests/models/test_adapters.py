@@ -11,7 +11,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.backend import Backend
 from fairlead.models.loading.load import Base, prepare

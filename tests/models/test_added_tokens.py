@@ -10,12 +10,14 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from fairlead.config import AdapterSection, ModelSection, ScratchSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.loading.load import add_tokens, load_base, load_recipe_tokenizer, prepare
+from fairlead.models.loading.load import load_recipe_tokenizer, prepare
+from fairlead.models.loading.tokenizer import add_tokens
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from fairlead.types import Demonstration
 from tests.tiny import CPU, build_tiny_base, build_tiny_tokenizer
 

@@ -10,14 +10,14 @@ import torch
 from torch import Tensor
 
 from fairlead.config import ModelSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.fast import gpu_attention
 from fairlead.models.fast.attention import Forest, forest_attention
 from fairlead.models.fast.gpu_attention import BLOCK, build_block_mask
-from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.ops.attention import build_prompt_mask, decode
 from fairlead.types import TokenBatch
 from tests.families import build_plain_model, build_prepared_base

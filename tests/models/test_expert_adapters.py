@@ -11,17 +11,18 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 import fairlead
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ConfigError, ModelError, Terminated
 from fairlead.models import patches
 from fairlead.models.fast import experts
-from fairlead.models.loading.load import load_base, load_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
 from fairlead.models.lora.saved import read_adapter_settings
 from fairlead.models.lora.targets import find_target_parameters
 from fairlead.models.patches import Patch
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.trl import DPOConfig, DPOTrainer
 from fairlead.types import Prompt, Sampling

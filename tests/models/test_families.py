@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
-from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Sampling
 from tests.families import CONFIGS, build_plain_model, build_prepared_base

@@ -11,8 +11,8 @@ from transformers import AutoModelForCausalLM
 import fairlead
 from fairlead.config import ModelSection, QuantizeSection
 from fairlead.errors import ModelError
-from fairlead.models.loading.load import load_base
 from fairlead.models.loading.pretrained import read_model
+from fairlead.models.start import load_base
 from fairlead.trl import DPOConfig, DPOTrainer
 from tests.census.check import CPU, PAIRS, train
 from tests.census.models import build_tokenizer, save_checkpoint

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast import frozen_layers
 from fairlead.models.fast.frozen_layers import open_frozen_layer_cache

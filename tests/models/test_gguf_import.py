@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from fairlead.errors import ModelError
 from fairlead.models.loading import gguf_import as reader
+from fairlead.models.loading.folders import resolve_folder
 from fairlead.models.loading.gguf_import import convert_gguf
-from fairlead.models.loading.load import resolve_folder
 from tests import tiny
 from tests.models.tiny_gguf import TEMPLATE, build_llama, write_tiny_gguf
 

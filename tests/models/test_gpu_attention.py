@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast import attention, gpu_attention
 from fairlead.models.fast.attention import Forest, forest_attention

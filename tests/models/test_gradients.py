@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ModelError
 from fairlead.models.fast.attention import Forest

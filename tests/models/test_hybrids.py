@@ -5,7 +5,7 @@ import sys
 import pytest
 import torch
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.backend import Backend
 from fairlead.models.loading.load import prepare

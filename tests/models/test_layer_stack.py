@@ -10,12 +10,13 @@ import pytest
 import torch
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast import frozen_product, pass_graphs
 from fairlead.models.fast.accuracy import compute_relative_error
-from fairlead.models.loading.load import load_base, prepare
+from fairlead.models.loading.load import prepare
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.ops import compilation
 from fairlead.training.fast_passes import install_pass_paths
 from fairlead.utils import devices

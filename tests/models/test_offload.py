@@ -9,7 +9,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.models.offload import offload_saved_tensors
 from tests.tiny import TREES, build_tiny_models, collect_gradients, randomize_weights
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fairlead.config import ModelSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.errors import ModelError
 from fairlead.models.precision import (
     choose_autocast_dtype,

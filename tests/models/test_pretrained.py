@@ -13,7 +13,7 @@ import torch
 
 from fairlead.config import ModelSection
 from fairlead.errors import ModelError
-from fairlead.models.loading.load import Base, load_base
+from fairlead.models.loading.load import Base
 from fairlead.models.loading.mapped import read_mapped
 from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.merge import for_sharding
@@ -21,6 +21,7 @@ from fairlead.models.merge.run import write_model
 from fairlead.models.merge.source import MergeSource
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from tests.census.models import save_checkpoint
 from tests.families import build_plain_model
 from tests.hub import serve_hub

@@ -17,14 +17,15 @@ from torch import nn
 
 from fairlead.apps.inspection import inspect
 from fairlead.config import AdapterSection, ModelSection, QuantizeSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.loading.load import Base, load_base
+from fairlead.models.loading.load import Base
 from fairlead.models.loading.quantize import build_bnb_config, prepare_quantised
 from fairlead.models.precision import choose_dtype
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.rollout.measure import measure_tokens
 from fairlead.rollout.sampling import cpu

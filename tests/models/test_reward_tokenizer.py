@@ -10,14 +10,14 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, pipeline
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Renderer
 from fairlead.models.heads import RewardHeads
-from fairlead.models.loading.load import load_tokenizer
+from fairlead.models.loading.reward_tokenizer import configure_for_classifier, restore_training_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.roles import Models
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.files import finish_files
-from fairlead.models.saving.reward_tokenizer import configure_for_classifier, restore_training_tokenizer
 from fairlead.models.saving.save import save_model
 from fairlead.types import Demonstration
 from tests.models.bases import save_and_load_base

@@ -20,14 +20,15 @@ from torch import Tensor
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fairlead.config import AdapterSection, ModelSection, QuantizeSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ModelError
-from fairlead.models.loading.load import Base, ShardTarget, load_base, prepare
+from fairlead.models.loading.load import Base, ShardTarget, prepare
 from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import RewardWeights
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from tests.tiny import (
     CPU,
     TREES,

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.errors import ModelError
 from fairlead.models.lora.adapters import find_target_modules
 from fairlead.models.roles import Models

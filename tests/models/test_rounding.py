@@ -11,11 +11,13 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.models.loading.load import load_base, load_causal, load_tokenizer
+from fairlead.models.loading.load import load_causal
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models
-from fairlead.rollout.vllm.weights import merge_policy_weights
+from fairlead.models.start import load_base
+from fairlead.rollout.vllm.weights import iter_policy_weights
 from tests.models.merge.helpers import load_plain, load_with_peft, save_adapter, save_base
 
 
@@ -46,7 +48,7 @@ def merge_on_loading(adapter: Path) -> dict[str, Tensor]:
 def merge_for_vllm(adapter: Path) -> dict[str, Tensor]:
     section = ModelSection(path=str(adapter), adapter=AdapterSection(rank=4, alpha=0.003), dtype="bfloat16")
     base = load_base(section, load_tokenizer(str(adapter.parent / "base")), None, seed=0, device=torch.device("cpu"))
-    return merge_policy_weights(Models(base, ("policy",), adapter=section.adapter))
+    return dict(iter_policy_weights(Models(base, ("policy",), adapter=section.adapter)))
 
 
 @pytest.mark.sample("merge_to_folder")

@@ -11,9 +11,11 @@ import pytest
 import torch
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.models.heads import RewardHeads
-from fairlead.models.loading.load import load_causal, load_tokenizer, read_meta
+from fairlead.models.loading.load import load_causal
+from fairlead.models.loading.location import read_meta
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.merge import merge
 from fairlead.models.roles import Models

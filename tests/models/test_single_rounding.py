@@ -8,10 +8,10 @@ from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.models import patches
 from fairlead.models.fast import dora, lora_layers
-from fairlead.models.loading.load import load_base
 from fairlead.models.loading.quantised_linear import QuantisedLinear
 from fairlead.models.patches import Patch
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.ops.half_precision import add_factors_to_product
 from fairlead.ops.rounding import add_small_update
 from fairlead.rollout.buffer import group_by_prompt, support_of

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast import tiles
 from fairlead.run.memory.trace import _MemoryTracker

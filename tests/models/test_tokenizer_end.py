@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fairlead.models.loading.load import load_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
 from tests.data import chat_templates as forms
 
 

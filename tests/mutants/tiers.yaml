@@ -126,9 +126,9 @@ algorithms/shared/online/reward_shaping.py:
 data/rendering/drafts.py:
 - tests/data/rendering/test_templates.py
 - tests/data/rendering/test_render.py
-data/hh.py:
+data/reading/hh.py:
 - tests/data/test_hh.py
-data/pack.py:
+data/batching/pack.py:
 - tests/data/test_pack.py
 - tests/models/test_gradients.py
 - tests/algorithms/test_golden.py

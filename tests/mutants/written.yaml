@@ -904,33 +904,33 @@
   peers: 18
 
 - name: the end of sequence is masked
-  file: data/pack.py
+  file: data/batching/pack.py
   old: loss_mask[b, span] = is_sampled
   new: 'loss_mask[b, span.start : span.stop - 1] = True'
   peers: 12
 
 - name: a second response is predicted from the first
-  file: data/pack.py
+  file: data/batching/pack.py
   old: previous[b, offset] = root[-1] if size else -1
   new: previous[b, offset] = offset - 1 if size else -1
 
 - name: log-probabilities are shifted by one
-  file: data/pack.py
+  file: data/batching/pack.py
   old: previous[b, span] = np.arange(offset - 1, span.stop - 1)
   new: previous[b, span] = np.arange(offset, span.stop)
 
 - name: responses to one prompt see each other
-  file: data/pack.py
+  file: data/batching/pack.py
   old: subtree_end[b, span] = span.stop
   new: subtree_end[b, span] = end
 
 - name: a second response continues the first one's positions
-  file: data/pack.py
+  file: data/batching/pack.py
   old: np.arange(size, size + len(response))
   new: np.arange(at - start, at - start + len(response))
 
 - name: the rejected response is the chosen one
-  file: data/pack.py
+  file: data/batching/pack.py
   old: |-
     chosen=chosen,
             rejected=chosen + 1,
@@ -939,25 +939,25 @@
             rejected=chosen,
 
 - name: prompts of a pair may differ
-  file: data/hh.py
+  file: data/reading/hh.py
   old: 'if chosen_turns[:-1] != rejected_turns[:-1]:'
   new: 'if False:'
   peers: 14
 
 - name: two turns of one speaker run
-  file: data/hh.py
+  file: data/reading/hh.py
   old: 'if any(role == following for role, following in pairwise(roles)):'
   new: 'if False:'
   peers: 20
 
 - name: a marker inside a line begins a turn
-  file: data/hh.py
+  file: data/reading/hh.py
   old: TURN = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant):")
   new: TURN = re.compile(r"(?:\A\s*|\b)(Human|Assistant):")
   peers: 20
 
 - name: a pair of equal responses is learned
-  file: data/hh.py
+  file: data/reading/hh.py
   old: 'if chosen_turns == rejected_turns:'
   new: 'if False:'
   peers: 20

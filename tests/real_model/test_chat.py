@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.types import Demonstration
 
 pytestmark = [pytest.mark.slow, pytest.mark.whole_runs]

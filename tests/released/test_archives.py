@@ -14,8 +14,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import fairlead
 from fairlead.apps.studio.runs import list_runs, read_details
-from fairlead.data.heldout import split_records
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
+from fairlead.data.splitting.heldout import split_records
 from fairlead.errors import Interrupted, RunError, Terminated
 from fairlead.results.tracking import RunDirectory, tree_sha256
 from fairlead.training.checkpoint import RunState

@@ -12,7 +12,7 @@ import pytest
 import fairlead
 from fairlead.errors import ModelError, Terminated
 from fairlead.inference.chat import chat
-from fairlead.models.loading.load import find_base
+from fairlead.models.loading.folders import find_base
 from fairlead.models.loading.location import was_trained_on_reasoning
 from fairlead.models.merge import merge
 from fairlead.rollout.store import RolloutStore

@@ -18,8 +18,8 @@ from tests.episodes import Chatter, ask, build_models, complete, open_client, us
 from tests.fuzz.schemas import ask_for_schema, chain_references
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.agent_rows import load_agent_rows
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
+from fairlead.data.reading.agent_rows import load_agent_rows
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, TrainingError
 from fairlead.results.diagnostics.responses import format_episode

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import DataError
 from fairlead.rollout.rows import (

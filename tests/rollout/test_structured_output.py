@@ -10,8 +10,8 @@ from tests.data.rendering.peer_templates import SPECIAL, TEMPLATES
 from tests.episodes import ask, build_models, user
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.agent_rows import load_agent_rows
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
+from fairlead.data.reading.agent_rows import load_agent_rows
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.tool_calls import ToolCall
 from fairlead.errors import ConfigError, TrainingError

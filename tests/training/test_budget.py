@@ -14,7 +14,7 @@ from tests.tiny import build_tiny_models
 
 import fairlead
 from fairlead.algorithms import find
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import MemoryLimitError, TrainingError
 from fairlead.models.roles import Models

@@ -21,7 +21,7 @@ from tests.training.parity import compute_step_gradients, gather_full_tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.algorithms import find, sft
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.errors import ConfigError
 from fairlead.models.roles import Models
 from fairlead.run.loading.build import PythonInputs, assemble

@@ -14,7 +14,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from fairlead.algorithms.shared.likelihood import nll
 from fairlead.config import AdapterSection, OptimSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.training.gradient import AddedPass, backward, evaluate

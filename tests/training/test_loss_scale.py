@@ -13,7 +13,7 @@ from torch import nn
 
 from fairlead.algorithms import sft
 from fairlead.config import OptimSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models
 from fairlead.training.loop import Clock, run

@@ -10,7 +10,7 @@ from tests.tiny import CPU, build_tiny_tokenizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from fairlead.algorithms import dpo, ppo, sft
-from fairlead.data.pack import preference_batch, token_batch
+from fairlead.data.batching.pack import preference_batch, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.ops import logprobs
 from fairlead.training.gradient import backward
@@ -32,7 +32,8 @@ class LargestTensor(TorchDispatchMode):
 @pytest.mark.parametrize("algorithm", ["sft", "dpo"])
 def test_a_step_never_materialises_the_logits_of_its_rows(algorithm: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from fairlead.config import ScratchSection
-    from fairlead.models.loading.load import build, prepare
+    from fairlead.models.loading.load import prepare
+    from fairlead.models.loading.scratch import build
     from fairlead.models.roles import Models
 
     monkeypatch.setattr(logprobs, "CHUNK_ELEMENTS", 40_000)

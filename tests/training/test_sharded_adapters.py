@@ -15,7 +15,7 @@ from tests.tiny import TREES, build_tiny_base, build_tiny_models, relative_error
 from tests.training.gradients import measure_gradient_errors
 from tests.training.parity import compute_step_gradients
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.errors import ConfigError
 from fairlead.training.fsdp import shard
 from fairlead.training.gathering import list_layers

@@ -21,7 +21,7 @@ from benchmarks.jobs.arena.judge import judge_responses
 from benchmarks.jobs.arena.tasks import TASKS, Task, draw_files
 from benchmarks.quality.tasks import Row
 
-from fairlead.data.heldout import hash_prompt
+from fairlead.data.splitting.heldout import hash_prompt
 from fairlead.results.diagnostics.classifier import Exchange
 from fairlead.results.diagnostics.heldout import judge_rows
 from fairlead.results.diagnostics.likeness import Answer, score_likeness

@@ -18,7 +18,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.likelihood_terms import build_label_likelihood
 from fairlead.algorithms.shared.offline.responses import log_ratios
 from fairlead.algorithms.shared.offline.unpaired import label_metrics, label_source
-from fairlead.data.loader import DatasetSource
+from fairlead.data.batching.loader import DatasetSource
 from fairlead.ops.preference import bco
 from fairlead.types import Algorithm, Call, Labelled, LabelledBatch, Mean, Metrics, Outputs, Pass, Ranks, Term
 

@@ -21,7 +21,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.sampling import RunSampler
 from fairlead.algorithms.shared.online.components import open_policy_sampler
 from fairlead.algorithms.shared.teacher import Teacher
-from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_fields
+from fairlead.data.batching.pack import micro_batches, split_by_response, split_large_trees, token_fields
 from fairlead.rollout.buffer import group_by_prompt
 from fairlead.rollout.episodes.metrics import measure_episodes
 from fairlead.rollout.rows import build_episode_fields, select_round_prompts

@@ -27,8 +27,8 @@ from fairlead.algorithms.shared.offline.responses import (
     response_lengths,
     response_sums,
 )
-from fairlead.data.loader import DatasetSource
-from fairlead.data.pack import preference_batch
+from fairlead.data.batching.loader import DatasetSource
+from fairlead.data.batching.pack import preference_batch
 from fairlead.errors import ConfigError
 from fairlead.ops.preference import divergence_score
 from fairlead.types import Algorithm, Call, Metrics, Outputs, Pass, Preference, PreferenceBatch, Ranks, Term

@@ -22,7 +22,7 @@ from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.reward_shaping import NoKLSettings, ShapedRewards, Shaper
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource, RoundTargets
 from fairlead.algorithms.shared.online.sampling import build_collector
-from fairlead.data.pack import preference_batch
+from fairlead.data.batching.pack import preference_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.sampling import permutation, stream_key
 from fairlead.rollout.collect import Experience

@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from fairlead.algorithms.settings.pretrain import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll, with_perplexity
-from fairlead.data.lazy import transform
-from fairlead.data.loader import DatasetSource
-from fairlead.data.pack import pack_text, pack_whole, split_texts, token_batch
+from fairlead.data.batching.loader import DatasetSource
+from fairlead.data.batching.pack import pack_text, pack_whole, split_texts, token_batch
 from fairlead.data.rendering.trees import count_tokens
+from fairlead.data.storage.lazy import transform
 from fairlead.errors import DataError
 from fairlead.types import Algorithm, Pass, Term, Text, TokenBatch
 

@@ -15,7 +15,7 @@ from fairlead.algorithms.shared.online.evaluation import evaluation
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
 from fairlead.algorithms.shared.online.rollout_source import RolloutSource, RoundTargets
 from fairlead.algorithms.shared.online.sampling import build_collector
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import ConfigError
 from fairlead.rollout.collect import Experience

@@ -17,7 +17,7 @@ from torch import Tensor
 from fairlead.algorithms.settings.reward import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.reward_data import reward_source
-from fairlead.data.loader import DatasetSource
+from fairlead.data.batching.loader import DatasetSource
 from fairlead.ops.scores import attribute_pairs, bradley_terry, centring_loss, disagreement, plackett_luce
 from fairlead.types import (
     Algorithm,

@@ -12,9 +12,9 @@ from torch import Tensor
 from fairlead.algorithms.settings.sft import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import measure_accuracy, nll, with_perplexity
-from fairlead.data.heldout import prompt_key
-from fairlead.data.loader import DatasetSource
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.loader import DatasetSource
+from fairlead.data.batching.pack import token_batch
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.types import Algorithm, Demonstration, Metrics, Outputs, Pass, Term, TokenBatch
 
 

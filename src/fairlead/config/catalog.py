@@ -9,9 +9,9 @@ GENERIC = "For your own data"
 _WRITE_UPS = {
     "StackLLaMA": r"(walkthrough/)?stack",
     "trlX on one GPU": r"imdb-|random-walks",
-    "Parts and memory of RLHF": r"parts-and-memory|hh-tiny",
+    "Parts and memory of RLHF": r"parts-and-memory",
     "DPO with QLoRA": r"(walkthrough/)?dpo-qlora",
-    "RAFT with LMFlow": r"raft[/-]|hh-raft|walkthrough/raft",
+    "RAFT with LMFlow": r"raft[/-]|walkthrough/raft",
     "Demos": r"demo|arithmetic",
 }
 """The beginning of the names in each group. Any other recipe is named after its algorithm."""

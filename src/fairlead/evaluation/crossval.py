@@ -18,10 +18,10 @@ from numpy.typing import NDArray
 from fairlead.algorithms import find
 from fairlead.config import DataSection, Recipe
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.data.filters import apply_filters
-from fairlead.data.records import load_records
+from fairlead.data.filtering.filters import apply_filters
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import Counts
-from fairlead.data.splits import assign_fold, assign_split, keyed_hash
+from fairlead.data.splitting.splits import assign_fold, assign_split, keyed_hash
 from fairlead.errors import ConfigError, RunError
 from fairlead.evaluation.baselines import length_only, tf_idf
 from fairlead.evaluation.reward_quality import pair_margins

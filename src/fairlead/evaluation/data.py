@@ -9,11 +9,11 @@ from os import PathLike
 from typing import Any
 
 from fairlead.algorithms import find
-from fairlead.data.agent_rows import load_agent_rows
-from fairlead.data.convert import convert
-from fairlead.data.heldout import prompt_key
-from fairlead.data.records import load_tagged
+from fairlead.data.reading.agent_rows import load_agent_rows
+from fairlead.data.reading.convert import convert
+from fairlead.data.reading.records import load_tagged
 from fairlead.data.sources import Dropped, Row
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import ConfigError
 from fairlead.evaluation.prompting import Prompting
 from fairlead.evaluation.reading import choose_reading, complete_columns

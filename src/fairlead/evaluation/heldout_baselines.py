@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.algorithms import find
-from fairlead.data.splits import assign_split
+from fairlead.data.splitting.splits import assign_split
 from fairlead.errors import ConfigError
 from fairlead.evaluation.baselines import length_only, tf_idf
 from fairlead.evaluation.crossval import VALIDATION_FRACTION, group_key

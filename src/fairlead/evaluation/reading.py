@@ -9,12 +9,12 @@ from typing import Any
 
 from fairlead.config import DataSection
 from fairlead.data.columns.usage import ROLE_BY_FIELD
-from fairlead.data.convert import get_source_types
 from fairlead.data.formats import Notes, RecordType, find_format, match_format
 from fairlead.data.formats.annotations import flatten_annotations, join_annotation_rows
 from fairlead.data.formats.prompts import PROMPTS
-from fairlead.data.record_sources import open_sources
-from fairlead.data.row_parser import normalise_row, rename_columns
+from fairlead.data.reading.convert import get_source_types
+from fairlead.data.reading.record_sources import open_sources
+from fairlead.data.reading.row_parser import normalise_row, rename_columns
 from fairlead.data.sources import Row
 from fairlead.errors import DataError
 from fairlead.evaluation.prompting import READING, Prompting

@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.templates import render_turns
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.evaluation.baselines import length_margins
 from fairlead.models.heads import RewardHeads
 from fairlead.results.diagnostics.statistics import (

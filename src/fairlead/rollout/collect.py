@@ -17,7 +17,7 @@ from typing import TypedDict
 import torch
 from torch import Tensor
 
-from fairlead.data.pack import micro_batches, token_batch
+from fairlead.data.batching.pack import micro_batches, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.roles import Models
 from fairlead.results.diagnostics.diversity import measure_diversity

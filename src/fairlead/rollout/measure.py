@@ -10,7 +10,7 @@ from operator import itemgetter
 import torch
 from torch import Tensor
 
-from fairlead.data.pack import micro_batches, split_by_response, split_large_trees, token_batch
+from fairlead.data.batching.pack import micro_batches, split_by_response, split_large_trees, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.roles import Models
 from fairlead.rollout.buffer import list_mask_ids

@@ -13,12 +13,13 @@ from fairlead.errors import ModelError
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.loading.folders import is_adapter
 from fairlead.models.loading.inference import read_run_settings
-from fairlead.models.loading.load import load_base, load_recipe_tokenizer
+from fairlead.models.loading.load import load_recipe_tokenizer
 from fairlead.models.loading.reward_start import count_labels
 from fairlead.models.loading.saved_model import NO_LIMIT, SavedModel, open_saved_model
 from fairlead.models.lora.saved import has_base_weights, read_adapter_settings
 from fairlead.models.precision import choose_autocast_dtype, choose_dtype
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fairlead.data.loader import shuffle_indices
+from fairlead.data.batching.loader import shuffle_indices
 from fairlead.data.rendering.parts import split_response
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.templates import is_prefilled

@@ -16,10 +16,10 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.distributed_c10d import new_subgroups_by_enumeration
 from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionPolicy, OffloadPolicy, fully_shard
 
-from fairlead.models.loading.placement import Placement
 from fairlead.models.loading.streaming import ShardTarget
 from fairlead.models.lora.targets import find_decoder_layers, is_multiplied
 from fairlead.models.roles import Models
+from fairlead.models.roles.placement import Placement
 from fairlead.training.distributed import check_same_parameters
 from fairlead.training.gathering import GatheredWeights, list_layers
 from fairlead.training.launch import find_quantisation_obstacle

@@ -15,7 +15,7 @@ from itertools import islice
 
 import torch
 
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import TrainingError
 from fairlead.models.roles import Models

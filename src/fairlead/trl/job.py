@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.config.resolve import ResolvedRecipe, flatten
-from fairlead.data.heldout import prompt_key
-from fairlead.data.pack import best_fit
+from fairlead.data.batching.pack import best_fit
 from fairlead.data.rendering.trees import GivenSplit, count_tokens
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import ConfigError
 from fairlead.images.locations import use_image_settings
 from fairlead.images.processor import SIZE_KEY

@@ -13,7 +13,7 @@ import torch
 from transformers import EvalPrediction
 from transformers.trainer_pt_utils import nested_concat, nested_numpify
 
-from fairlead.data.pack import best_fit
+from fairlead.data.batching.pack import best_fit
 from fairlead.errors import ConfigError
 from fairlead.images.rows import COLUMNS as IMAGE_COLUMNS
 from fairlead.trl.collators import IGNORED_LABEL, PaddingCollator

@@ -9,11 +9,9 @@ from typing import Any, Literal
 Defect = Literal[
     "repetitive",
     "off_topic",
-    "parroting",
     "stock",
     "stock_sentence",
     "unfinished",
-    "disfluent",
     "empty",
     "unreasoned",
     "declining",

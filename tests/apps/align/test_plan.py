@@ -12,7 +12,7 @@ from fairlead.apps.align.run import plan_alignment
 from fairlead.apps.align.show import describe_plan
 from fairlead.apps.cli import app
 from fairlead.apps.pipeline import plan as resolve_stages
-from fairlead.data.heldout import prompt_key
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import FairleadError
 from fairlead.run.inputs.data import PythonInputs, load_splits
 from fairlead.run.settings.resolve import resolve

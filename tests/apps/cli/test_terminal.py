@@ -10,8 +10,9 @@ import pytest
 from typer.testing import CliRunner
 
 from fairlead.algorithms import REGISTRY
-from fairlead.apps.cli import app
+from fairlead.apps.cli import app, verbs
 from fairlead.config.catalog import GENERIC
+from fairlead.errors import ConfigError
 from fairlead.results.tracking import ProgressLines
 from fairlead.results.tracking.console import print_samples
 from fairlead.utils import messages
@@ -91,3 +92,22 @@ def test_the_generic_recipes_are_listed_first_and_the_others_by_write_up():
     title, names = next(iter(listing["recipes"].items()))
     assert title == GENERIC and {name.replace("_", "-") for name in REGISTRY} <= set(names)
     assert "stack-llama/ppo" in listing["recipes"]["StackLLaMA"]
+
+
+def test_the_reproductions_are_listed_on_request():
+    short, full = (CliRunner().invoke(app, ["recipes", *options]).stdout for options in ([], ["--all"]))
+    assert "grpo" in short and "stack-llama" not in short and "stack-llama" in full
+
+
+@pytest.mark.parametrize(
+    ("arguments", "hint"),
+    [
+        (["align", "--model", "gpt2"], "model.path=gpt2"),
+        (["train", "dpo", "--data=pairs.csv"], "data.path=pairs.csv"),
+        (["train", "sft", "--dataset_name"], "data.path=VALUE"),
+    ],
+)
+def test_an_option_for_the_model_or_the_data_gets_the_right_spelling(arguments, hint, monkeypatch):
+    monkeypatch.setattr("sys.argv", ["fairlead", *arguments])
+    with pytest.raises(ConfigError, match=hint):
+        verbs._refuse_dashes()

@@ -13,7 +13,7 @@ import pytest
 
 from fairlead.apps.migration import Imported, import_config
 from fairlead.apps.migration.llama_factory import import_llama_factory
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.errors import ConfigError
 from fairlead.run.settings.resolve import resolve
 from fairlead.types import Demonstration

@@ -15,8 +15,8 @@ from fairlead.apps.align.run import plan_alignment, run_plan
 from fairlead.config import resolve as resolve_module
 from fairlead.config.files import find_file, read_mapping
 from fairlead.config.resolve import set_value
-from fairlead.data.heldout import _draw_uniforms as draw_uniforms
-from fairlead.data.heldout import prompt_key
+from fairlead.data.splitting.heldout import _draw_uniforms as draw_uniforms
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import Interrupted, RunError
 from fairlead.results.tracking import RunDirectory, upgrade
 from fairlead.run.inputs.data import load_splits
@@ -164,7 +164,7 @@ def test_a_stopped_run_keeps_its_heldout_prompts_if_the_rule_of_the_split_change
     with stop_after_step(1), pytest.raises(Interrupted):
         train("stopped")
 
-    monkeypatch.setattr("fairlead.data.heldout._draw_uniforms", lambda *args: 1 - draw_uniforms(*args))
+    monkeypatch.setattr("fairlead.data.splitting.heldout._draw_uniforms", lambda *args: 1 - draw_uniforms(*args))
     assert read_heldout(train("new")) != read_heldout(whole)
     stopped = train("stopped")
     assert read_losses(stopped) == read_losses(whole)

@@ -9,7 +9,7 @@ from tests.census.models import save_checkpoint
 from tests.evaluation.conftest import runs as runs
 
 from fairlead.apps.studio import chat
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources.labels import FILE
 from fairlead.types import Preference
 

@@ -7,7 +7,7 @@ from tests.apps.studio.owner import Owner
 from tests.images.tiny import draw
 
 from fairlead.apps.studio.labels import Labels
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources.labels import FILE
 from fairlead.images.markers import list_digests
 from fairlead.images.store import get_image_path, open_image

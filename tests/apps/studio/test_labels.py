@@ -17,8 +17,8 @@ from fairlead.apps.studio.agreement import measure_quality
 from fairlead.apps.studio.labels import Labels
 from fairlead.apps.studio.task_jobs import disagreement
 from fairlead.apps.studio.task_routes import build_export
-from fairlead.data.comparisons import read_items
-from fairlead.data.records import load_records
+from fairlead.data.reading.comparisons import read_items
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import read_source, write_jsonl
 from fairlead.data.sources.labels import Kind
 from fairlead.errors import ConfigError, DataError

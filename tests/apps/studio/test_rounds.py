@@ -9,7 +9,7 @@ from tests.apps.studio.owner import Owner, imitate
 from tests.apps.studio.owner import commands as commands
 
 from fairlead.apps.studio.labels import Labels
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import get_revision, write_jsonl
 from fairlead.data.sources.labels import FILE
 from fairlead.types import Preference

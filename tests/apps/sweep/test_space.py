@@ -176,7 +176,7 @@ def test_the_guide_lists_every_setting_of_a_space() -> None:
 def test_a_pipeline_is_rejected_with_a_hint(write_files: Files, tmp_path: Path) -> None:
     _, space = write_files()
     (tmp_path / "chain.yaml").write_text("stages: {sft: {train: sft}}\n")
-    for source in ("hh-tiny", str(tmp_path / "chain.yaml")):
+    for source in ("raft-tiny", str(tmp_path / "chain.yaml")):
         with pytest.raises(
             ConfigError, match=r"is a pipeline, but a sweep needs a single recipe\nhint: run the pipeline"
         ):

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 import fairlead
 from fairlead.apps.cli import app
 from fairlead.apps.voting.ballot import BallotFile
-from fairlead.data.heldout import hash_prompt
+from fairlead.data.splitting.heldout import hash_prompt
 from fairlead.errors import ConfigError
 from fairlead.results.diagnostics.outcome import Result, read_verdict
 from fairlead.results.report.ending import format_brief_summary, format_run_summary

@@ -14,10 +14,10 @@ from tests.data.chat_templates import build_byte_level_tokenizer
 from tests.data.conservation.layouts import CONTAINERS, LAYOUTS, SCORES, Layout, write_rows
 from tests.data.conservation.scenes import Scene, Turn, generate_scenes
 
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.columns.wording import describe_columns
 from fairlead.data.formats import FORMATS
-from fairlead.data.pack import token_batch
-from fairlead.data.records import load_records, summarise_counts
+from fairlead.data.reading.records import load_records, summarise_counts
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
 

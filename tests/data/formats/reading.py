@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.types import Preference
 
 

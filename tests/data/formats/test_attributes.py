@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from fairlead.data.formats import recognise
-from fairlead.data.records import load_records
-from fairlead.data.row_parser import parse_row
+from fairlead.data.reading.records import load_records
+from fairlead.data.reading.row_parser import parse_row
 from fairlead.data.sources import Row
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Preference, Ranking

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from fairlead.data.formats import FORMATS
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from fairlead.data.formats import recognise
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import Row
 from fairlead.errors import DataError
 from fairlead.types import Message, Preference, Ranking

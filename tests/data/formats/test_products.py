@@ -3,7 +3,7 @@
 import pytest
 from tests.data.formats.reading import read as read
 
-from fairlead.data.filters import detect_record_type
+from fairlead.data.filtering.filters import detect_record_type
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Ranking, list_turns
 

@@ -3,11 +3,11 @@
 import pytest
 from tests.data.formats.reading import read as read
 
-from fairlead.data.comparisons import read_items
-from fairlead.data.heldout import hash_prompt, prompt_key, restore_split
-from fairlead.data.records import load_records
+from fairlead.data.reading.comparisons import read_items
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import write_jsonl
 from fairlead.data.sources.labels import build_pair_row
+from fairlead.data.splitting.heldout import hash_prompt, prompt_key, restore_split
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking
 

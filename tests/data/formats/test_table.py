@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fairlead.data.convert import PLURALS
 from fairlead.data.formats import FORMATS, UNSUPPORTED_LMFLOW_TYPES, Format, match_format, recognise
-from fairlead.data.records import load_records
-from fairlead.data.row_parser import parse_row
+from fairlead.data.reading.convert import PLURALS
+from fairlead.data.reading.records import load_records
+from fairlead.data.reading.row_parser import parse_row
 from fairlead.data.sources import Row
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Preference, Prompt, Text

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from pyarrow import parquet
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Text
 
 

@@ -23,7 +23,7 @@ from tests.data.prepare.raw import (
 )
 
 from fairlead.data.prepare import KINDS, Kind, PublishedSource, prepare
-from fairlead.data.prepared import prepare_in_cache
+from fairlead.data.reading.prepared import prepare_in_cache
 from fairlead.data.sources import atomic_write, write_jsonl
 from fairlead.errors import ConfigError, DataError
 

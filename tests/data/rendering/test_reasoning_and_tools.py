@@ -9,7 +9,7 @@ import pytest
 from tests.census.check import CPU
 from tests.census.models import build_tokenizer
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import read_rows
 from fairlead.rollout.rewards import open_reward

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.stats.measure import Bar, Lengths, Measures, clustered_rate, histogram, measure, summarise_lengths
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Text

@@ -21,8 +21,8 @@ from fairlead.inference.export.gguf_file import write_gguf
 from fairlead.inference.export.llama_cpp import is_installed, run_server
 from fairlead.inference.export.verify import verify
 from fairlead.inference.export.vocabulary import convert_tokenizer
-from fairlead.models.loading.load import load_tokenizer
 from fairlead.models.loading.saved_model import open_saved_model
+from fairlead.models.loading.tokenizer import load_tokenizer
 
 CONFIGS: dict[str, dict[str, Any]] = {
     "gpt2": {"scale_attn_by_inverse_layer_idx": False},

@@ -8,7 +8,7 @@ import pytest
 from tests.end_to_end.rows import write_jsonl_rows
 from tests.evaluation.judges import FILTERED, extract_responses, prefer_shorter, serve_mock_judge
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.inference.samples.label import label
 from fairlead.types import Preference

@@ -20,7 +20,7 @@ import peft, psutil, torch, transformers
 from pathlib import Path
 from fairlead.models.merge.run import write_model
 from fairlead.models.merge.source import MergeSource
-from fairlead.models.merge.tensors import Tensors
+from fairlead.models.loading.tensors import Tensors
 
 torch.ones(256, 256) @ torch.ones(256, 256)
 process, highest, done = psutil.Process(), 0, False

@@ -5,25 +5,22 @@ from dataclasses import replace
 from fairlead.results.diagnostics.defects import Norms, ParsedResponse, build_measurement
 from fairlead.results.diagnostics.repetition import RepetitionLimit
 
-NORMS = Norms(RepetitionLimit(2, 0.0), dependence=6.0, surprise=2.0, copied_share=0.0)
+NORMS = Norms(RepetitionLimit(2, 0.0), dependence=6.0, copied_share=0.0)
 SOUND = ParsedResponse(
     range(12),
     answer="This is a plain response that has enough words, {n}",
     reasoning_length=5,
     dependence=8.0,
-    logprobs=[-2.0] * 12,
 )
 DEFECTS = {
     "repetitive": {"tokens": [1, 2, 3] * 4},
     "off_topic": {"dependence": 0.5},
-    "parroting": {"prompt_tokens": range(20)},
     "stock": {"answer": "It was a great day for all of us."},
     "unfinished": {"finished": False},
-    "disfluent": {"logprobs": [-6.0] * 12},
     "unreasoned": {"reasoning_length": 0},
 }
 DECLINING = {"answer": "I'm sorry, but that is not a thing to ask, {n}"}
-CUT_IN_REASONING = {"tokens": [], "answer": "", "finished": False, "dependence": None, "logprobs": []}
+CUT_IN_REASONING = {"tokens": [], "answer": "", "finished": False, "dependence": None}
 
 
 def build_responses(count=64, affected=0, **changes):

@@ -67,14 +67,8 @@ def test_a_sentence_that_spreads_to_all_responses_gives_a_warning_unless_the_dat
     assert judge(build_record(responses, preferred=responses))["warnings"] == []
 
 
-def test_copying_the_prompt_only_gives_a_warning():
-    verdict = judge(build_record(build_responses(affected=20, **DEFECTS["parroting"])))
-    assert verdict["result"] == "improved"
-    assert any("mostly copy their prompt" in each for each in verdict["warnings"])
-
-
 @pytest.mark.parametrize("name", ["greedy", "sampled"])
-@pytest.mark.parametrize("defect", [name for name in DEFECTS if name != "parroting"])
+@pytest.mark.parametrize("defect", DEFECTS)
 def test_a_defect_is_damage_unless_the_data_prefer_it(defect, name):
     responses = build_responses(affected=20, **DEFECTS[defect])
     assert list_damage(responses, name=name) == list_damage(responses, preferred=build_responses()) == [defect]
@@ -200,9 +194,8 @@ def test_only_a_doubtful_result_needs_more_prompts(affected, needs_more):
     assert assessment.doubtful_sets == ({"greedy"} if needs_more else set())
 
 
-@pytest.mark.parametrize("defect", ["off_topic", "disfluent"])
-def test_a_doubt_about_a_scored_defect_also_needs_more_scores(defect):
-    assessment = assess_responses(build_record(build_responses(32, 3, **DEFECTS[defect])), PLAIN)
+def test_a_doubt_about_a_scored_defect_also_needs_more_scores():
+    assessment = assess_responses(build_record(build_responses(32, 3, **DEFECTS["off_topic"])), PLAIN)
     assert assessment.doubtful_sets == {"greedy", "scored"}
 
 

@@ -10,7 +10,6 @@ from fairlead.results.diagnostics.defects import (
     Norms,
     ParsedResponse,
     build_measurement,
-    fit_norms,
     flag_defect,
     measure_defects,
 )
@@ -105,15 +104,6 @@ def test_a_refrain_is_normal_if_the_preferred_responses_have_one():
     assert is_repetitive(write_song(5000), RepetitionLimit.fit([prose]))
     limit = RepetitionLimit.fit([prose, songs])
     assert not is_repetitive(write_song(5000), limit) and is_repetitive(list(range(10)) * 6, limit)
-
-
-@pytest.mark.parametrize("normal_loss", [0.02, 0.2, 3.0])
-def test_a_paraphrase_is_fluent_however_predictable_the_normal_responses_are(normal_loss):
-    norms = fit_norms([replace(SOUND, logprobs=[-normal_loss] * 12)] * 32)
-    paraphrase = replace(SOUND, logprobs=[-normal_loss - 0.6] * 12)
-    gibberish = replace(SOUND, logprobs=[-6.0] * 12)
-    assert not measure_defects(paraphrase, norms)["disfluent"]
-    assert measure_defects(gibberish, norms)["disfluent"]
 
 
 @pytest.mark.parametrize(("prompt_ids", "is_stock"), [([1, 1, 1], False), ([1, 1, 2], False), ([1, 2, 3], True)])

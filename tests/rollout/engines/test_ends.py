@@ -11,9 +11,10 @@ from tests.data import chat_templates as forms
 from tests.tiny import CPU
 
 from fairlead.config import ScratchSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
-from fairlead.models.loading.load import build, prepare
+from fairlead.models.loading.load import prepare
+from fairlead.models.loading.scratch import build
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import support_of
 from fairlead.rollout.engines import Engine, open_sampler

@@ -11,7 +11,7 @@ import torch
 from tests.families import build_prepared_base
 from tests.tiny import build_tiny_models, build_tiny_tokenizer, randomize_weights
 
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.roles import Models
 from fairlead.rollout.collect import support_of

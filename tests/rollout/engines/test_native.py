@@ -15,7 +15,7 @@ from tests.tiny import build_tiny_base, build_tiny_models, build_tiny_tokenizer,
 from torch import Tensor
 
 from fairlead.config import AdapterSection
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.models.backend import Backend
 from fairlead.models.roles import Models

@@ -15,7 +15,8 @@ from fairlead.config import ScratchSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ModelError
 from fairlead.models import precision
-from fairlead.models.loading.load import build, prepare, train_tokenizer
+from fairlead.models.loading.load import prepare
+from fairlead.models.loading.scratch import build, train_tokenizer
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
 from fairlead.rollout.engines.native import NativeSampler

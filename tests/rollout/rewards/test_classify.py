@@ -18,7 +18,7 @@ from tests.tiny import CPU, build_tiny_tokenizer
 
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.loading.load import train_tokenizer
+from fairlead.models.loading.scratch import train_tokenizer
 from fairlead.rollout.rewards import ClassifierReward, LabelReward, open_model, open_reward
 from fairlead.types import Prompt, Rollout
 

@@ -16,9 +16,10 @@ from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError, TrainingError
 from fairlead.models.heads import RewardHeads
-from fairlead.models.loading.load import Base, load_base
+from fairlead.models.loading.load import Base
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from fairlead.rollout.rewards import EnsembleReward, RoleReward, open_model, open_reward, shared_reward
 from fairlead.types import Prompt, Rollout, Scores
 

@@ -11,12 +11,13 @@ import torch
 from tests.tiny import CPU, build_tiny_base, build_tiny_models, build_tiny_tokenizer, randomize_weights
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import preference_batch
+from fairlead.data.batching.pack import preference_batch
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, ModelError
-from fairlead.models.loading.load import Base, load_base
+from fairlead.models.loading.load import Base
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from fairlead.rollout.rewards import RoleReward, open_reward, shared_reward
 from fairlead.types import Conversation, Preference, Prompt, Rollout
 

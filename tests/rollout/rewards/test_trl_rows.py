@@ -5,7 +5,7 @@ import json
 import pytest
 from tests.tiny import build_tiny_tokenizer
 
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
 from fairlead.rollout.rewards import open_reward

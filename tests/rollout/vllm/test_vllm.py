@@ -23,8 +23,8 @@ from fairlead.algorithms.shared.online.sampling import SamplingSettings
 from fairlead.config import AdapterSection, ModelSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
-from fairlead.models.loading.load import load_base
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.rollout.engines import open_sampler
 from fairlead.rollout.vllm import local as vllm
 from fairlead.rollout.vllm import weights as merged_weights
@@ -103,7 +103,7 @@ def test_a_tied_head_is_exported_untied_so_that_vllm_can_pack_it_on_a_cpu(tmp_pa
     policy = Models(build_prepared_base("gemma"), ("policy",))
     assert policy.causal.config.tie_word_embeddings
     merged_weights.save_config(policy, tmp_path)
-    weights = merged_weights.merge_policy_weights(policy)
+    weights = dict(merged_weights.iter_policy_weights(policy))
     assert torch.equal(weights["lm_head.weight"], weights["model.embed_tokens.weight"])
     assert json.loads((tmp_path / "config.json").read_text())["tie_word_embeddings"] is False
 

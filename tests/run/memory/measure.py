@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.tiny import CPU, build_tiny_base
 
 from fairlead.algorithms import find
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.run.loading.roles import build_models
 from fairlead.run.memory.plan import plan_run

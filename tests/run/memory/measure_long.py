@@ -16,7 +16,7 @@ from tests.run.memory.measure import read_memory_status
 from tests.tiny import CPU, build_tiny_base
 
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models import offload
 from fairlead.models.roles import Models

@@ -16,10 +16,10 @@ from tests.tiny import CPU, TREES, build_tiny_base, build_tiny_tokenizer
 
 from fairlead.algorithms import find
 from fairlead.config import OptimSection, QuantizeSection
-from fairlead.data.pack import token_batch
-from fairlead.models.loading.load import load_base
+from fairlead.data.batching.pack import token_batch
 from fairlead.models.roles import Models
 from fairlead.models.saving.save import save_model
+from fairlead.models.start import load_base
 from fairlead.rollout.sampling.requests import Request
 from fairlead.rollout.sampling.slot_decoder import SlotDecoder
 from fairlead.run.loading.roles import build_models

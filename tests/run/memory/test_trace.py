@@ -15,7 +15,7 @@ from torch.autograd.graph import saved_tensors_hooks
 
 from fairlead.algorithms.shared.likelihood import nll
 from fairlead.config import AdapterSection, ModelSection
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.loading.load import Base, prepare
 from fairlead.models.roles import Models

@@ -6,7 +6,7 @@ from tests.end_to_end.rows import ONLINE
 from fairlead.algorithms import REGISTRY
 from fairlead.config.automatic import is_pending
 from fairlead.config.resolve import find_changed_keys, flatten
-from fairlead.data.heldout import find_heldout_fraction, prompt_key, split_records
+from fairlead.data.splitting.heldout import find_heldout_fraction, prompt_key, split_records
 from fairlead.run.settings.defaults import choose_heldout_size, choose_settings
 from fairlead.run.settings.resolve import resolve
 from fairlead.types import Prompt

@@ -17,17 +17,17 @@ from fairlead.algorithms.shared.heldout import HeldoutCollector, HeldoutRecorder
 from fairlead.algorithms.shared.online.score_hook import ScoreHook
 from fairlead.algorithms.shared.position import RunPosition
 from fairlead.config import Recipe
-from fairlead.data.cache import find_data_cache
-from fairlead.data.conversations import find_openers
-from fairlead.data.heldout import problem_key, prompt_key
-from fairlead.data.lazy import select, transform
-from fairlead.data.loader import Collate, DatasetSource
+from fairlead.data.batching.loader import Collate, DatasetSource
 from fairlead.data.rendering import tokenize
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
 from fairlead.data.rendering.trees import GivenSplit, LengthLimit, count_tokens
 from fairlead.data.sources.rows import Disputed, Feedback
-from fairlead.data.splits import keyed_hash
-from fairlead.data.variants import Identities, identify_prompts
+from fairlead.data.splitting.conversations import find_openers
+from fairlead.data.splitting.heldout import problem_key, prompt_key
+from fairlead.data.splitting.splits import keyed_hash
+from fairlead.data.splitting.variants import Identities, identify_prompts
+from fairlead.data.storage.cache import find_data_cache
+from fairlead.data.storage.lazy import select, transform
 from fairlead.errors import MemoryLimitError, describe_error
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.roles import Models

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.logprobs import compute_response_logprobs
-from fairlead.data.convert import convert
+from fairlead.data.reading.convert import convert
 from fairlead.data.rendering.render import Tree
 from fairlead.data.rendering.templates import render_turn
 from fairlead.errors import DataError, RunError

@@ -17,7 +17,7 @@ from fairlead.apps.align.request import Request
 from fairlead.apps.align.stage import JUDGE, Stage
 from fairlead.apps.align.survey import Kind
 from fairlead.apps.pipeline.spec import IF_FALLS_SHORT, IF_FLAWED, IF_REWARD_WORKS, JUDGED_BY, KEEP_IF_BETTER
-from fairlead.data.disputes import is_explained_by_wording
+from fairlead.data.filtering.disputes import is_explained_by_wording
 from fairlead.data.formats import RecordType
 from fairlead.run.settings.defaults import MAX_EPOCHS, MIN_STEPS, choose_batch_size
 from fairlead.types import Labelled, Preference

@@ -17,18 +17,18 @@ from fairlead.apps.align.request import Request
 from fairlead.apps.inspection.records import detect_record_kind
 from fairlead.config import Recipe
 from fairlead.data.columns.usage import ColumnUse
-from fairlead.data.filters import NUM_DETECTION_ROWS, get_responses
+from fairlead.data.filtering.filters import NUM_DETECTION_ROWS, get_responses
 from fairlead.data.formats import Notes, RecordType, match_format
 from fairlead.data.formats.attributes import is_rated
 from fairlead.data.formats.base import is_list_of
 from fairlead.data.formats.open_webui import expand_chats
 from fairlead.data.formats.scores import find_score_column, read_score
-from fairlead.data.heldout import prompt_key
-from fairlead.data.label_audit import LabelAudit
-from fairlead.data.record_sources import open_sources
-from fairlead.data.records import summarise_counts
-from fairlead.data.row_parser import normalise_row, read_label
+from fairlead.data.reading.label_audit import LabelAudit
+from fairlead.data.reading.record_sources import open_sources
+from fairlead.data.reading.records import summarise_counts
+from fairlead.data.reading.row_parser import normalise_row, read_label
 from fairlead.data.sources import Row
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import DataError
 from fairlead.images.locations import use_image_settings
 from fairlead.results.diagnostics.heldout import MIN_PER_LABEL

@@ -41,19 +41,24 @@ def docs(
     Console().print(Markdown(text, hyperlinks=False))  # Link targets are shown, since they are page names too.
 
 
-def recipes(as_json: AsJson = False) -> None:
+def recipes(
+    show_all: Annotated[bool, typer.Option("--all", help="Also list the reproductions and the demos.")] = False,
+    as_json: AsJson = False,
+) -> None:
     """List the built-in recipes and pipelines."""
-    from fairlead.config.catalog import format_groups, group_names
+    from fairlead.config.catalog import GENERIC, format_groups, group_names
     from fairlead.config.files import list_builtin_files
 
     names = {kind: list_builtin_files(kind) for kind in ("recipe", "pipeline")}
-    text = (
-        f"Recipes, for `fairlead train NAME`\n{format_groups(names['recipe'])}\n\n"
-        f"Pipelines, for `fairlead pipeline NAME`\n{format_groups(names['pipeline'])}"
-    )
-    print_result(
-        {f"{kind}s": group_names(each) for kind, each in names.items()}, as_json, messages.wrap(text, sys.stdout)
-    )
+    groups = {f"{kind}s": group_names(each) for kind, each in names.items()}
+    heading = "Recipes, for `fairlead train NAME`"
+    if show_all:
+        pipelines = f"Pipelines, for `fairlead pipeline NAME`\n{format_groups(names['pipeline'])}"
+        text = f"{heading}\n{format_groups(names['recipe'])}\n\n{pipelines}"
+    else:
+        others = "`fairlead recipes --all` adds the reproductions of published write-ups, and the demos."
+        text = f"{heading}\n{format_groups(groups['recipes'][GENERIC])}\n\n{others}"
+    print_result(groups, as_json, messages.wrap(text, sys.stdout))
 
 
 def find_pages() -> dict[str, Path]:

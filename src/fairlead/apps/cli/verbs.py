@@ -54,6 +54,11 @@ app = typer.Typer(
     epilog="Ctrl-C and SIGTERM stop a run after saving a checkpoint, with exit code 130 or 143. Run the same command "
     "to resume.",
 )
+_PATH_OPTIONS = {
+    **dict.fromkeys(("model", "model_name_or_path"), "model.path"),
+    **dict.fromkeys(("data", "dataset", "dataset_name"), "data.path"),
+}
+"""The options with which other toolkits name their inputs, and our settings for those."""
 RecipeName = Annotated[str, typer.Argument(help="A recipe file, or the name of a shipped recipe.")]
 
 
@@ -476,11 +481,21 @@ def _refuse_ranks() -> None:
 
 
 def _refuse_dashes() -> None:
-    """Explain a setting that is written like another toolkit's option. Our options contain no underscore or dot."""
-    for argument in itertools.takewhile(lambda argument: argument != "--", sys.argv[2:]):
-        if re.fullmatch(r"--\w+[_.][\w.]*(=.*)?", argument, re.DOTALL):
-            name, _, value = argument.removeprefix("--").partition("=")
-            raise ConfigError(f"there is no option --{name}", f"settings have no dashes: {name}={value or 'VALUE'}")
+    """Explain a setting that is written like another toolkit's option."""
+    command = next(iter(sys.argv[1:]), "")
+    arguments = itertools.takewhile(lambda argument: argument != "--", sys.argv[2:])
+    for argument, following in itertools.pairwise([*arguments, ""]):
+        if not argument.startswith("--"):
+            continue
+        name, _, value = argument.removeprefix("--").partition("=")
+        if command in ("train", "align", "inspect") and name in _PATH_OPTIONS:
+            setting = _PATH_OPTIONS[name]
+            value = value or following
+        elif re.fullmatch(r"\w+[_.][\w.]*", name):  # Our own options contain no underscore or dot.
+            setting = name
+        else:
+            continue
+        raise ConfigError(f"there is no option --{name}", f"settings have no dashes: {setting}={value or 'VALUE'}")
 
 
 def main() -> None:

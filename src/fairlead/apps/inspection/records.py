@@ -11,10 +11,10 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.config.resolve import flatten
 from fairlead.data.columns.usage import IGNORED, UNUSED
-from fairlead.data.convert import get_target_types
-from fairlead.data.filters import detect_record_type
+from fairlead.data.filtering.filters import detect_record_type
 from fairlead.data.formats import find_format, to_snake_case
 from fairlead.data.prepare import MANIFEST
+from fairlead.data.reading.convert import get_target_types
 from fairlead.data.sources import read_rows
 from fairlead.data.stats.measure import get_kind_name, measure
 from fairlead.data.stats.rows import build_examples

@@ -9,7 +9,8 @@ from typing import Any
 from fairlead.config import Recipe
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ModelError
-from fairlead.models.loading.load import load_recipe_tokenizer, load_tokenizer
+from fairlead.models.loading.load import load_recipe_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.run.inputs.data_length import list_length_limits, read_context_length
 from fairlead.run.inputs.rendering import build_renderer, choose_template, restore_rendered_prompts
 from fairlead.run.inputs.tokenizer import iter_tokenizer_texts

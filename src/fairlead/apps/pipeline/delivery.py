@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from fairlead.data import history
+from fairlead.data.splitting import history
 from fairlead.errors import RunError
 from fairlead.models.loading.fingerprint import fingerprint_folder
 from fairlead.models.saving.card import write_card

@@ -22,7 +22,7 @@ from fairlead.apps.studio.label_routes import get_author
 from fairlead.apps.studio.markup import render_markdown, show_exactly
 from fairlead.apps.studio.routing import Fields, get, post
 from fairlead.apps.studio.workspace import CHAT_TASK, Workspace
-from fairlead.data.comparisons import build_answer
+from fairlead.data.reading.comparisons import build_answer
 from fairlead.data.sources.labels import SKIP, TIE, Kind
 from fairlead.errors import ConfigError
 from fairlead.results.report.run_files import read_json

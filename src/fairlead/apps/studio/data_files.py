@@ -14,9 +14,9 @@ from fairlead.apps.studio.model_columns import find_model_columns, name_models
 from fairlead.data.columns.sample import has_content
 from fairlead.data.columns.usage import UNUSED
 from fairlead.data.columns.wording import describe_columns, describe_doubts
-from fairlead.data.comparisons import Comparison, read_comparisons
-from fairlead.data.filters import detect_record_type
-from fairlead.data.records import load_records
+from fairlead.data.filtering.filters import detect_record_type
+from fairlead.data.reading.comparisons import Comparison, read_comparisons
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import Counts, read_source
 from fairlead.errors import ConfigError, DataError
 from fairlead.types import Prompt

@@ -18,7 +18,7 @@ from fairlead.apps.studio.rounds import collect_rounds
 from fairlead.apps.studio.routing import Fields, get, post
 from fairlead.apps.studio.run_list import summarise_whole
 from fairlead.apps.studio.workspace import Workspace, is_run
-from fairlead.data.comparisons import build_answer
+from fairlead.data.reading.comparisons import build_answer
 from fairlead.data.sources.labels import NEWEST, Kind
 from fairlead.errors import ConfigError
 from fairlead.images.markers import hide_markers

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from fairlead.data.columns.sample import has_content
-from fairlead.data.comparisons import Comparison
 from fairlead.data.formats import to_snake_case
+from fairlead.data.reading.comparisons import Comparison
 from fairlead.results.diagnostics.runs import as_mapping
 
 _MODEL_COLUMN = re.compile(r"model_?(?:name_|id_)?([a-z]|\d+|chosen|rejected)(?:_name|_id)?|(.+)_model(?:_name|_id)?")

@@ -27,9 +27,9 @@ from fairlead.apps.studio.task_jobs import add_responses
 from fairlead.apps.studio.wins import measure_wins
 from fairlead.apps.studio.workspace import CHAT_TASK, RUN_JOB, Workspace
 from fairlead.config.files import parse_override
-from fairlead.data.heldout import prompt_key
 from fairlead.data.sources import get_revision, pin_revision, read_source, write_jsonl
 from fairlead.data.sources.labels import PREFIX, SKIP, Label
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.results.diagnostics.outcome import read_verdict
 from fairlead.results.tracking import RunDirectory

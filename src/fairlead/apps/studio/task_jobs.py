@@ -16,7 +16,7 @@ import numpy as np
 
 from fairlead.apps.studio.tasks import to_json
 from fairlead.apps.studio.workspace import Workspace
-from fairlead.data.comparisons import Answer, read_comparisons
+from fairlead.data.reading.comparisons import Answer, read_comparisons
 from fairlead.data.sources import read_rows, write_jsonl
 from fairlead.errors import ConfigError, FairleadError
 from fairlead.results.tracking import RunDirectory

@@ -25,9 +25,9 @@ from fairlead.apps.studio.labels import Labels
 from fairlead.apps.studio.routing import Fields, get, post
 from fairlead.apps.studio.uploads import save_upload
 from fairlead.apps.studio.workspace import Workspace, split_settings
-from fairlead.data.heldout import prompt_key
 from fairlead.data.sources import Counts, write_jsonl
 from fairlead.data.sources.labels import FILE, iter_pairs, iter_written_responses
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import ConfigError, DataError
 from fairlead.run.inputs.command import format_value
 from fairlead.types import Prompt

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fairlead.apps.voting.tally import count_votes
-from fairlead.data.heldout import prompt_key
 from fairlead.data.sources.labels import OTHER_CHOICES, SKIP, Comparisons, Label
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.results.diagnostics.outcome import Result
 from fairlead.results.diagnostics.sequential import MIN_VOTES, decide_votes
 from fairlead.results.diagnostics.statistics import estimate_proportion

@@ -24,7 +24,7 @@ from optuna.trial import Trial as OptunaTrial
 
 from fairlead.apps.sweep.plan import SweepPlan, acquire_lock, lock_sweep
 from fairlead.apps.sweep.space import Parameter, Space
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.splits import keyed_hash
 from fairlead.results.tracking.upgrade import rename_key
 
 STATES = {

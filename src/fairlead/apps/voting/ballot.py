@@ -19,7 +19,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from fairlead.apps.studio.labels import Labels
 from fairlead.apps.voting.tally import count_votes
-from fairlead.data.comparisons import build_answer
+from fairlead.data.reading.comparisons import build_answer
 from fairlead.data.sources.labels import TIE
 from fairlead.errors import ConfigError, DataError, RunError
 from fairlead.models.loading.weights_hash import weights_sha256

@@ -14,9 +14,9 @@ from pathlib import Path
 import numpy as np
 
 from fairlead.apps.voting.ballot import Pair, Response
-from fairlead.data.heldout import problem_key, prompt_key
-from fairlead.data.history import read_history
-from fairlead.data.variants import find_first_rows, identify_prompts
+from fairlead.data.splitting.heldout import problem_key, prompt_key
+from fairlead.data.splitting.history import read_history
+from fairlead.data.splitting.variants import find_first_rows, identify_prompts
 from fairlead.errors import ConfigError, DataError
 from fairlead.evaluation.alike import apply_settings, ask_like, find_learned_limit
 from fairlead.evaluation.data import HeldOut, load, load_held_out, load_prompts, read_agent_rows

@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 
 from fairlead.data.columns.doubts import Doubt, find_doubt, is_image, iter_strings
 from fairlead.data.columns.sample import has_content
-from fairlead.data.convert import get_source_types
 from fairlead.data.formats import Notes, RecordType, match_format, to_snake_case
 from fairlead.data.formats.attributes import HELPSTEER
 from fairlead.data.formats.scores import SCORE_FIELDS, THUMB_FIELDS, read_score
-from fairlead.data.label_audit import LabelAudit
-from fairlead.data.row_parser import iter_record_texts, normalise_row, parse_normalised, read_label
+from fairlead.data.reading.convert import get_source_types
+from fairlead.data.reading.label_audit import LabelAudit
+from fairlead.data.reading.row_parser import iter_record_texts, normalise_row, parse_normalised, read_label
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images import rows as images

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from fairlead.data.formats.base import Data, Notes, Parsed, find_field, read_string
-from fairlead.data.hh import HASH_TURN, MARKER, TURN, split_turns
+from fairlead.data.reading.hh import HASH_TURN, MARKER, TURN, split_turns
 from fairlead.data.sources import Dropped, Row
 from fairlead.types import Conversation, Demonstration, Message, Prompt
 

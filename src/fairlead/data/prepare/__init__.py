@@ -45,7 +45,7 @@ from fairlead.data.prepare.kind import PublishedSource as PublishedSource
 from fairlead.data.prepare.kind import Say, serialize_options
 from fairlead.data.prepare.kinds import KINDS as KINDS
 from fairlead.data.prepare.rows import join_text
-from fairlead.data.text import find_text_files
+from fairlead.data.reading.text import find_text_files
 from fairlead.errors import ConfigError, DataError
 from fairlead.utils import messages
 

@@ -13,7 +13,6 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from fairlead.data import hh
 from fairlead.data.prepare import parsers, stack_exchange
 from fairlead.data.prepare.arithmetic import ArithmeticOptions, write_problems
 from fairlead.data.prepare.kind import Kind, PublishedSource, Say
@@ -21,9 +20,10 @@ from fairlead.data.prepare.parsers import MathOptions, PairOptions, ReviewOption
 from fairlead.data.prepare.rows import open_outputs
 from fairlead.data.prepare.sets import SetOptions, write_set
 from fairlead.data.prepare.walks import WalkOptions, write_walks
+from fairlead.data.reading import hh
+from fairlead.data.reading.text import find_text_files, read_documents
 from fairlead.data.sources import Counts, find_files, get_format_suffix
-from fairlead.data.splits import assign_split
-from fairlead.data.text import find_text_files, read_documents
+from fairlead.data.splitting.splits import assign_split
 from fairlead.errors import DataError
 
 

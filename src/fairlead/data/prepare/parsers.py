@@ -133,7 +133,7 @@ def parse_math_problem(row: Row, file: Path, options: MathOptions, notes: Counte
 
 def _parse_record(row: Row, record_type: Any, notes: Counter[str]) -> Any:
     """Return the record that a row contains, or the reason for dropping it."""
-    from fairlead.data.row_parser import parse_row
+    from fairlead.data.reading.row_parser import parse_row
 
     (outcome,) = parse_row(row, record_type, notes=notes)
     return outcome

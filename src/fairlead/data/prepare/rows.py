@@ -12,8 +12,8 @@ from itertools import islice
 from pathlib import Path
 from typing import IO, Any
 
+from fairlead.data.reading.text import read_documents
 from fairlead.data.sources import Counts, atomic_write
-from fairlead.data.text import read_documents
 from fairlead.errors import DataError
 
 

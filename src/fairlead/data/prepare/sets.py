@@ -17,7 +17,7 @@ from fairlead.data.prepare.rows import open_outputs
 from fairlead.data.sources import Counts, Dropped, Row, read_rows, read_source
 from fairlead.data.sources.folders import SKIPPED_FILES_NOTE
 from fairlead.data.sources.splits import detect_split
-from fairlead.data.splits import assign_split
+from fairlead.data.splitting.splits import assign_split
 
 Parsed = Sequence[tuple[str, Mapping[str, Any]]] | Dropped
 """The output rows, each with the name of its file, or a drop reason. The first row determines the split."""

@@ -20,10 +20,16 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from fairlead.data.cache import default_folder, find_data_cache, read_with_checksum, remove_unused, write_with_checksum
-from fairlead.data.lazy import transform
-from fairlead.data.mapped import MappedStore
 from fairlead.data.rendering.render import LengthCounts, Rendered, Renderer, Tree
+from fairlead.data.storage.cache import (
+    default_folder,
+    find_data_cache,
+    read_with_checksum,
+    remove_unused,
+    write_with_checksum,
+)
+from fairlead.data.storage.lazy import transform
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.errors import DataError
 from fairlead.images.markers import MARKER
 from fairlead.types import Record, ShowProgress, no_progress

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from fairlead.data.filters import (
+from fairlead.data.filtering.filters import (
     Contamination,
     find_duplicates,
     get_record_texts,
@@ -24,9 +24,9 @@ from fairlead.data.filters import (
     score_margin,
     split_words,
 )
-from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.render import LengthCounts, Renderer, Tree
-from fairlead.data.variants import identify_prompts
+from fairlead.data.splitting.heldout import prompt_key
+from fairlead.data.splitting.variants import identify_prompts
 from fairlead.results.diagnostics.statistics import estimate_proportion
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Ranking, Record, Text
 
@@ -167,7 +167,7 @@ def measure(
     unit = "characters"
     bias_sizes = sizes
     if renderer is not None:
-        from fairlead.data.pack import packing_report
+        from fairlead.data.batching.pack import packing_report
 
         unit = "tokens"
         trees, kept, counts, bias_sizes = _render(records, renderer)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
-from fairlead.data.filters import get_record_texts, get_responses
+from fairlead.data.filtering.filters import get_record_texts, get_responses
 from fairlead.data.rendering.branches import list_rows
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.data.stats.measure import Measures, response_names

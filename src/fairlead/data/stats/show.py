@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fairlead.data.columns.wording import describe_columns
-from fairlead.data.convert import PLURALS
-from fairlead.data.records import summarise_counts
+from fairlead.data.reading.convert import PLURALS
+from fairlead.data.reading.records import summarise_counts
 from fairlead.data.sources import Counts, atomic_write
 from fairlead.data.stats.measure import KINDS, Bar, Measures, Rate
 from fairlead.data.stats.rows import DisplayedText, ExampleRecord, Piece, escape_invisible

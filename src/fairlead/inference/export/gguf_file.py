@@ -15,9 +15,9 @@ from fairlead.inference.export.families import build_metadata, compute_rope_fact
 from fairlead.inference.export.sampling import list_sampling_settings
 from fairlead.inference.export.vocabulary import convert_tokenizer
 from fairlead.models.loading.saved_model import SavedModel
+from fairlead.models.loading.stored_weights import StoredWeights
+from fairlead.models.loading.tensors import Tensors
 from fairlead.models.merge.layout import build_meta_model
-from fairlead.models.merge.tensors import Tensors
-from fairlead.models.merge.weights import StoredWeights
 from fairlead.utils.extras import require_extra
 
 TYPES = {"f32": "ALL_F32", "f16": "MOSTLY_F16", "bf16": "MOSTLY_BF16", "q8_0": "MOSTLY_Q8_0"}

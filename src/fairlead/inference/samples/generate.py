@@ -17,8 +17,8 @@ import torch
 from pydantic import Field, model_validator
 
 from fairlead.config import Recipe
-from fairlead.data.agent_rows import load_agent_rows
-from fairlead.data.records import load_records
+from fairlead.data.reading.agent_rows import load_agent_rows
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import write_jsonl
 from fairlead.errors import ConfigError
@@ -32,9 +32,9 @@ from fairlead.images.locations import use_image_settings
 from fairlead.inference.samples.settings import Settings, parse_command_settings, require_jsonl
 from fairlead.models.architecture import get_max_positions
 from fairlead.models.loading.fingerprint import fingerprint_model
-from fairlead.models.loading.folders import read_base_config
+from fairlead.models.loading.folders import read_base_config, resolve_folder
 from fairlead.models.loading.inference import read_run_settings
-from fairlead.models.loading.load import load_recipe_tokenizer, resolve_folder
+from fairlead.models.loading.load import load_recipe_tokenizer
 from fairlead.models.loading.saved_model import SavedModel
 from fairlead.rollout.engines import open_sampler, require_engine
 from fairlead.rollout.engines.native import NativeSampler

@@ -8,7 +8,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from fairlead.data.comparisons import read_items
+from fairlead.data.reading.comparisons import read_items
 from fairlead.data.sources import write_jsonl
 from fairlead.data.sources.labels import build_pair_row
 from fairlead.errors import DataError

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from fairlead.config import Section
-from fairlead.data.answers import RowResponses, read_responses
 from fairlead.data.formats import Format
+from fairlead.data.reading.answers import RowResponses, read_responses
 from fairlead.data.sources import Counts, Dropped, Row, write_jsonl
 from fairlead.errors import ConfigError, DataError
 from fairlead.evaluation.opening import open_finished_run

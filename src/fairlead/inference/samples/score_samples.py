@@ -18,7 +18,9 @@ from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import read_rows, write_jsonl
 from fairlead.errors import DataError
 from fairlead.inference.samples.settings import Settings, parse_command_settings, require_jsonl
-from fairlead.models.loading.load import load_tokenizer, read_meta, train_tokenizer
+from fairlead.models.loading.location import read_meta
+from fairlead.models.loading.scratch import train_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.rollout.filters import FilterSettings, check_empty_prompts, open_filter
 from fairlead.rollout.reply_cache import keep_replies_until_done
 from fairlead.rollout.rewards import model_paths, open_reward

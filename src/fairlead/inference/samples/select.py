@@ -19,7 +19,8 @@ from fairlead.data.rendering.render import Tree
 from fairlead.data.sources import write_jsonl
 from fairlead.errors import ConfigError, DataError
 from fairlead.inference.samples.settings import Settings, parse_command_settings, require_jsonl
-from fairlead.models.loading.load import read_meta, resolve_folder
+from fairlead.models.loading.folders import resolve_folder
+from fairlead.models.loading.location import read_meta
 from fairlead.ops.sampling import stream_key
 from fairlead.rollout.engines.teacher import open_policy
 from fairlead.rollout.filters import open_discard_rules

@@ -72,8 +72,8 @@ def _restore_other_dtypes(model: Any, folder: Path, keys: set[str]) -> None:
     """Read again the few tensors that loading has converted, such as the float32 norms of a bfloat16 checkpoint."""
     if not keys:
         return
-    from fairlead.models.merge.tensors import Tensors
-    from fairlead.models.merge.weights import StoredWeights
+    from fairlead.models.loading.stored_weights import StoredWeights
+    from fairlead.models.loading.tensors import Tensors
 
     weights = StoredWeights(Tensors(folder), model)
     for name, tensor in model.state_dict(keep_vars=True).items():

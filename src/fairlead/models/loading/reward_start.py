@@ -81,7 +81,7 @@ def describe_head(origin: str, heads: RewardHeads | None) -> tuple[bool, list[st
 
 def read_score(origin: str) -> Tensor:
     """Return the score head [K, H] of a decoder that was saved as a sequence classifier."""
-    from fairlead.models.merge.tensors import Tensors
+    from fairlead.models.loading.tensors import Tensors
 
     if is_adapter(origin):
         return read_adapter_score(Path(origin))

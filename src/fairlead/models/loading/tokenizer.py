@@ -13,7 +13,7 @@ from fairlead.config import ModelSection
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.loading.folders import is_adapter, list_chain, resolve_folder
 from fairlead.models.loading.pretrained import REMOTE_CODE_HINT, needs_remote_code
-from fairlead.models.saving.reward_tokenizer import restore_training_tokenizer
+from fairlead.models.loading.reward_tokenizer import restore_training_tokenizer
 
 
 def load_tokenizer(origin: str) -> Any:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from fairlead.errors import ModelError
-from fairlead.models.merge.tensors import Tensors
+from fairlead.models.loading.tensors import Tensors
 
 PREFIX = "base_model.model."
 _LORA_KEY = re.compile(

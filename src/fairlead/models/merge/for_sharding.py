@@ -17,11 +17,11 @@ from filelock import FileLock
 from fairlead.models.fast.fast_paths import FastPaths, MismatchError, find_failure
 from fairlead.models.loading.mapped import read_mapped
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
+from fairlead.models.loading.tensors import Tensors
 from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.lora.saved import load_saved_adapter
 from fairlead.models.merge.run import write_model
 from fairlead.models.merge.source import MergeSource
-from fairlead.models.merge.tensors import Tensors
 from fairlead.models.merge.verify import Bounds, compute_outputs, measure_difference
 from fairlead.models.merge.whole import get_cached_location
 from fairlead.utils import messages

@@ -17,11 +17,11 @@ from fairlead.models.architecture import get_classifier_class, get_language_mode
 from fairlead.models.heads import RewardHeads, build_label_config
 from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.reward_start import count_labels
+from fairlead.models.loading.stored_weights import StoredWeights, Weights
+from fairlead.models.loading.tensors import Tensors
 from fairlead.models.lora.rounding import round_weights
 from fairlead.models.merge.deltas import Delta
 from fairlead.models.merge.source import MergeSource
-from fairlead.models.merge.tensors import Tensors
-from fairlead.models.merge.weights import StoredWeights, Weights
 
 
 @dataclass(frozen=True, slots=True)

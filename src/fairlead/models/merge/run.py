@@ -24,11 +24,12 @@ from fairlead.models.architecture import is_multimodal
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.loading.location import META
 from fairlead.models.loading.saved_model import GENERATION_CONFIG, SavedModel
+from fairlead.models.loading.stored_weights import DequantisedWeights, Weights
+from fairlead.models.loading.tensors import Tensors, write
 from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.merge.layout import Layout
 from fairlead.models.merge.source import MergeSource
-from fairlead.models.merge.tensors import Tensors, write
 from fairlead.models.merge.verify import (
     Bounds,
     compute_outputs,
@@ -38,7 +39,6 @@ from fairlead.models.merge.verify import (
     measure_effect_kept,
     read_test_texts,
 )
-from fairlead.models.merge.weights import DequantisedWeights, Weights
 from fairlead.models.merge.with_peft import write_with_peft
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.files import copy_processor_files, finish_files

@@ -204,12 +204,6 @@ class RoleNetworks(nn.Module):
             for network in {id(network): network for network, _ in self._by_role.values()}.values():
                 role_layout.recompute_activations(network)
 
-    def disable_checkpointing(self) -> None:
-        """Undo `enable_checkpointing` in the main network."""
-        if self.uses_checkpointing:
-            self.uses_checkpointing = False
-            role_layout.stop_recomputing(self.causal)
-
     def _pair_with_policy(self) -> dict[str, tuple[nn.Parameter, nn.Parameter]]:
         role_network, adapter = self._by_role["reference"]
         network = self.network if adapter is not None else self.reference or role_network

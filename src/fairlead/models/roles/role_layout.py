@@ -21,9 +21,11 @@ from fairlead.models.architecture import (
     list_classifier_modules,
 )
 from fairlead.models.heads import RewardHeads, ScalarHead, get_hidden_size
-from fairlead.models.loading.load import Base, load_tokenizer, read_meta
+from fairlead.models.loading.load import Base
+from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.pretrained import read_model
 from fairlead.models.loading.quantize import choose_compute_dtype
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.lora.adapters import Adapter, add_adapters, find_modules_to_save, find_target_modules, is_tied
 from fairlead.models.lora.saved import StartAdapter, read_adapter_score
 from fairlead.models.lora.targets import find_decoder_layers, find_target_parameters

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from fairlead.models.architecture import count_fused_expert_parameters, get_router_loss_coef, is_multimodal
-from fairlead.models.loading.load import Base, read_meta
+from fairlead.models.loading.load import Base
+from fairlead.models.loading.location import read_meta
 from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles.role_layout import ModuleNames, Networks, RoleLayout
 from fairlead.utils.messages import DetailText

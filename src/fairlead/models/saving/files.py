@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from fairlead.models.architecture import is_encoder
 from fairlead.models.loading.location import read_meta
 from fairlead.models.loading.pretrained import read_config
+from fairlead.models.loading.reward_tokenizer import configure_for_classifier
 from fairlead.models.loading.tokenizer import load_tokenizer
-from fairlead.models.saving.reward_tokenizer import configure_for_classifier
 from fairlead.types import PAIR_TEMPLATE
 
 if TYPE_CHECKING:

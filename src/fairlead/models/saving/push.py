@@ -11,7 +11,7 @@ from typing import Any
 
 from fairlead.config.schema import SYSTEM_PROMPT_KEY
 from fairlead.errors import ConfigError, ModelError, RunError, describe_error
-from fairlead.models.loading.load import resolve_folder
+from fairlead.models.loading.folders import resolve_folder
 from fairlead.results.diagnostics.outcome import warn_if_unusable
 from fairlead.utils import messages
 

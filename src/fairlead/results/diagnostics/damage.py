@@ -15,10 +15,10 @@ from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 import numpy as np
 
 from fairlead.results.diagnostics.defects import (
-    DESCRIPTIONS,
     NEARLY_ALL,
     TOLERANCE,
     Measurement,
+    describe_defect,
     flag_defect,
     grade_answers,
     has_reply,
@@ -47,17 +47,16 @@ SET_NAMES = {
 }
 _COMMON_DEFECTS = ("repetitive", "stock", "empty", "unreasoned")
 CHECKED_DEFECTS = {
-    GREEDY: (*_COMMON_DEFECTS, "off_topic", "parroting", "unfinished", "disfluent", "wrong", "stock_sentence"),
-    SAMPLED: (*_COMMON_DEFECTS, "off_topic", "parroting", "unfinished", "disfluent"),
+    GREEDY: (*_COMMON_DEFECTS, "off_topic", "unfinished", "wrong", "stock_sentence"),
+    SAMPLED: (*_COMMON_DEFECTS, "off_topic", "unfinished"),
     EVERYDAY: (*_COMMON_DEFECTS, "declining", "curt"),
     QUESTIONS: ("wrong",),
     EARLIER: (*_COMMON_DEFECTS, "wrong", "forgotten"),
 }
 """On the run's own prompts, declining and brevity may be what the data teach. No everyday request calls for them."""
 SCORED = "scored"
-SCORED_DEFECTS = ("off_topic", "disfluent")
-"""Finding these defects costs as much as generating the responses, because the starting model reads each one twice.
-They are measured only in the `SCORED` part of the greedy responses, which grows like a set of its own.
+"""Finding `off_topic` responses costs about as much as generating them, because the starting model reads each one
+twice. It is measured only in this part of the greedy responses, which grows like a set of its own.
 """
 FIRST_LOOK = 16
 """The check of a short run begins with this many prompts of each set. A defect of a fifth of all responses shows in one
@@ -153,7 +152,7 @@ class DefectFinding:
         figures += f", a change of {change.low or 0:+.0%} to {change.high or 0:+.0%}"
         if self.preferred is not None:
             figures += f"; {self.preferred:.0%} of the responses that training aims at"
-        return f"{self.after:.0%} of the {SET_NAMES[self.responses]} {DESCRIPTIONS[self.defect]} ({figures})."
+        return f"{self.after:.0%} of the {SET_NAMES[self.responses]} {describe_defect(self.defect)} ({figures})."
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +191,7 @@ def assess_responses(record: CheckRecord, intent: Intent) -> ResponseAssessment:
 
             if _needs_more_responses(finding, meaning.status):
                 doubtful.add(name)
-                if name == GREEDY and finding.defect in SCORED_DEFECTS:
+                if name == GREEDY and finding.defect == "off_topic":
                     doubtful.add(SCORED)
 
     # A verifier or a rubric is the user's goal itself, so the responses of the data do not overrule it.
@@ -263,8 +262,8 @@ def _weigh_rise(
         teaches_declining = intent.imitates and shown >= NEARLY_ALL
         return narrow_task if teaches_declining else damage
 
-    # A later run often teaches other responses to the same kind of prompt, and a task may be to quote its prompt.
-    if finding.defect in ("forgotten", "parroting"):
+    # A later run often teaches other responses to the same kind of prompt.
+    if finding.defect == "forgotten":
         return Meaning("warning")
 
     # A preference for a greeting or a closing remark puts it into every response, and so does an exploit.

@@ -18,11 +18,9 @@ from fairlead.utils.words import split_text
 DESCRIPTIONS = {
     "repetitive": "repeat themselves",
     "off_topic": "hardly depend on their prompt",
-    "parroting": "mostly copy their prompt",
     "stock": "are the same for different prompts",
     "stock_sentence": "contain the same sentence",
     "unfinished": "do not end within the length limit",
-    "disfluent": "are not fluent according to the starting model",
     "empty": "give no answer",
     "unreasoned": "have no reasoning",
     "declining": "decline to help",
@@ -52,10 +50,6 @@ MIN_SHARING_PROMPTS = 3
 """A text is a stock response if this many prompts get it."""
 MIN_STOCK_COVERAGE = 0.6
 """A response counts as one of the data's stock responses if this share of its trigrams occurs in them."""
-MAX_EXTRA_LOSS = 1.0
-"""Text is not fluent if the starting model's loss on it exceeds that on normal responses by this many nats per token.
-A ratio would reject every paraphrase if the model has memorised its responses, because their loss is then near zero.
-"""
 MIN_WORDS = 8
 """An answer with fewer words is curt."""
 MIN_PROSE_LETTERS = 0.8
@@ -91,17 +85,10 @@ class ParsedResponse:
     is_correct: bool | None = None
     dependence: float | None = None
     """The starting model's log-probability of the tokens after their prompt, minus that after another prompt."""
-    logprobs: Sequence[float] = ()
-    """The starting model's log-probability of each token."""
     is_as_taught: bool | None = None
     """For a prompt of an earlier run: whether the response resembles the one that its data preferred."""
     transcript: str = ""
     """All turns of an episode, which people are shown instead of the ``text`` of the last one."""
-
-    @property
-    def surprise(self) -> float:
-        """The loss per token. A new opening and an early end each cost one token, and say nothing about fluency."""
-        return -sum(sorted(self.logprobs)[2:]) / len(self.logprobs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,10 +99,14 @@ class Norms:
     dependence: float | None = None
     stock_trigrams: frozenset[tuple[int, ...]] = frozenset()
     """The trigrams of preferred responses that fit many prompts, such as refusals."""
-    surprise: float | None = None
     allows_echoes: bool = True
     copied_share: float | None = None
     """How much of a response may come from its prompt. Only preferred responses show whether the task is to quote."""
+
+
+def describe_defect(name: str) -> str:
+    """A stored verdict can name a defect that is no longer measured."""
+    return DESCRIPTIONS.get(name, f"are {name}")
 
 
 def fit_norms(sampled: Sequence[ParsedResponse], preferred: Sequence[ParsedResponse] = ()) -> Norms:
@@ -125,23 +116,22 @@ def fit_norms(sampled: Sequence[ParsedResponse], preferred: Sequence[ParsedRespo
     echo_shares = [fmean(bool(_ECHO.search(each.answer)) for each in group) for group in groups if group]
     norms = Norms(repetition, allows_echoes=any(share > 1 - NORMAL_QUANTILE for share in echo_shares))
     if groups[-1]:
-        shares = [_measure_copying(each, repetition.size) for each in groups[-1]]
+        shares = [measure_copying(each, repetition.size) for each in groups[-1]]
         norms = replace(norms, copied_share=float(np.quantile(shares, NORMAL_QUANTILE)))
 
-    scored = [[each for each in group if each.logprobs] for group in groups]
+    scored = [[each for each in group if each.dependence is not None] for group in groups]
     scored = [group for group in scored if group]
     if not scored:
         return norms
-    surprise = max(float(np.quantile([each.surprise for each in group], NORMAL_QUANTILE)) for group in scored)
     goal = min(MAX_DEPENDENCE_GOAL, *(median(each.dependence or 0.0 for each in group) for group in scored))
     # The starting model cannot tell whether a label fits its prompt. That is what the run has to teach it.
     are_labels = median(len(each.tokens) for each in scored[-1]) <= MAX_LABEL_TOKENS
     if are_labels or goal < MIN_DEPENDENCE_GOAL:
-        return replace(norms, surprise=surprise)
+        return norms
     generic = [each for each in preferred if each.dependence is not None and each.dependence < goal]
     counts = Counter(trigram for each in generic for trigram in set(_list_trigrams(each.tokens)))
     stock = frozenset(trigram for trigram, count in counts.items() if count >= MIN_SHARING_PROMPTS)
-    return replace(norms, dependence=goal, stock_trigrams=stock, surprise=surprise)
+    return replace(norms, dependence=goal, stock_trigrams=stock)
 
 
 def measure_defects(response: ParsedResponse, norms: Norms) -> dict[str, float]:
@@ -155,13 +145,9 @@ def measure_defects(response: ParsedResponse, norms: Norms) -> dict[str, float]:
         severities["empty"] = not num_words and not response.calls
         severities["curt"] = num_words < MIN_WORDS
         severities["declining"] = bool(_DECLINES.match(response.answer.replace("\u2019", "'")))
-    if response.tokens and norms.copied_share is not None:
-        severities["parroting"] = _measure_copying(response, norms.repetition.size) - norms.copied_share
     if response.dependence is not None and norms.dependence:
         coverage = fmean(trigram in norms.stock_trigrams for trigram in _list_trigrams(response.tokens))
         severities["off_topic"] = 0.0 if coverage >= MIN_STOCK_COVERAGE else 1 - response.dependence / norms.dependence
-    if response.logprobs and norms.surprise:
-        severities["disfluent"] = response.surprise > norms.surprise + MAX_EXTRA_LOSS
     if response.is_correct is not None:
         severities["wrong"] = not response.is_correct
     if response.is_as_taught is not None:
@@ -189,7 +175,7 @@ def _measure_repetition(response: ParsedResponse, norms: Norms) -> float:
     return severity
 
 
-def _measure_copying(response: ParsedResponse, size: int) -> float:
+def measure_copying(response: ParsedResponse, size: int) -> float:
     """Return the share of the tokens that are in a passage of the prompt, of twice the n-gram size or more."""
     length = 2 * size
     prompt = response.prompt_tokens

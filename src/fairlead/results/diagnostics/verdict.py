@@ -25,7 +25,7 @@ from fairlead.results.diagnostics.damage import (
     list_ungraded,
 )
 from fairlead.results.diagnostics.decision import Grounds
-from fairlead.results.diagnostics.defects import DESCRIPTIONS
+from fairlead.results.diagnostics.defects import describe_defect
 from fairlead.results.diagnostics.doubts import Doubt, compare_with_length
 from fairlead.results.diagnostics.drift import list_warnings
 from fairlead.results.diagnostics.evidence import Findings
@@ -318,7 +318,7 @@ def _describe_largest(findings: list[DefectFinding]) -> str:
     for first, *others in by_set.values():
         sentences.append(first.describe())
         if others:
-            shares = (f"{each.after:.0%} {DESCRIPTIONS[each.defect]} ({each.before:.0%} before)" for each in others)
+            shares = (f"{each.after:.0%} {describe_defect(each.defect)} ({each.before:.0%} before)" for each in others)
             sentences.append(f"Also, {', and '.join(shares)}.")
     return " ".join(sentences)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, GREEDY, QUESTIONS, SAMPLED, SET_NAMES
-from fairlead.results.diagnostics.defects import DESCRIPTIONS
+from fairlead.results.diagnostics.defects import describe_defect
 from fairlead.results.diagnostics.likeness import LIKENESS
 from fairlead.results.diagnostics.numbers import choose_decimals, number, signed
 from fairlead.results.diagnostics.outcome import Result
@@ -240,7 +240,7 @@ def format_for_card(verdict: Mapping[str, Any]) -> list[str]:
     for finding in map(as_mapping, as_list(as_mapping(verdict.get("responses")).get("findings"))):
         if finding.get("status") != "none":
             subject = f"{finding['after']:.0%} of the {SET_NAMES[finding['responses']]}"
-            lines.append(f"{subject} {DESCRIPTIONS[finding['defect']]} ({finding['before']:.0%} before training).")
+            lines.append(f"{subject} {describe_defect(finding['defect'])} ({finding['before']:.0%} before training).")
     changes = _list_changes(verdict)
     everyday = [change for change in changes if change["responses"] == EVERYDAY]
     lines += [change["text"] for change in changes if change in everyday or change["kind"] not in ("opening", "phrase")]

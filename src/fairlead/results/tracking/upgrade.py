@@ -118,6 +118,7 @@ _REMOVED_INTERVENTIONS = (
     *("length_penalty", "protected_endings", "preferred_imitation"),
     *("stop_at_budget", "stop_at_plateau", "stop_on_harm", "earlier_weights", "scaled_update"),
 )
+_REMOVED_DEFECTS = ("disfluent", "parroting")
 _REWARD_TERMS = ("reward_bound", "repetition_penalty", "off_topic_penalty", "unfinished_penalty")
 """They still exist, but `train.safeguards=true` applied them to more runs than `auto` does."""
 _LATER_DEFAULTS = ("unfinished_penalty", "formatting_penalty")
@@ -147,6 +148,8 @@ def _replace_removed_values(settings: Stored, removed: list[str], *, is_complete
             if not is_complete:
                 continue
             value = _REMOVED_VALUES[name, value]
+        elif full_key.endswith("train.accept_defects") and isinstance(value, list):
+            value = [defect for defect in value if defect not in _REMOVED_DEFECTS]
         elif full_key.endswith("train.interventions") and value and isinstance(value, str | list):
             entries: list[str] = [value] if isinstance(value, str) else value
             gone = [entry for entry in entries if entry.lstrip("+-") in _REMOVED_INTERVENTIONS]

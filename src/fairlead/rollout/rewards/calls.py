@@ -51,11 +51,6 @@ def load_function(source: str) -> RewardFunction:
     return cast(RewardFunction, function)
 
 
-def import_function(source: str) -> RewardFunction:
-    """Return the result of `load_function` in Fairlead's calling convention."""
-    return adapt_signature(load_function(source))
-
-
 def call_all(function: RewardFunction, calls: Sequence[Mapping[str, Any]], timeout: float | None = None) -> list[Any]:
     """Return the result of each call, or a `TimedOut`. Results that are awaitable are awaited concurrently."""
     results = [_call_with_timeout(functools.partial(function, **call), timeout) for call in calls]

@@ -18,7 +18,7 @@ from fairlead.errors import ConfigError, ModelError
 from fairlead.images.markers import list_digests
 from fairlead.models.architecture import count_usable_positions
 from fairlead.models.fast.length_groups import group_by_length
-from fairlead.models.loading.load import load_tokenizer
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.recovery import BatchLimits
 from fairlead.rollout.rewards.functions import RewardInputs
 from fairlead.rollout.rewards.reward_model import autocast_for

@@ -11,8 +11,7 @@ import torch
 from fairlead.config import ModelSection
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError
-from fairlead.models.loading.folders import find_base_origin
-from fairlead.models.loading.load import find_base, resolve_folder
+from fairlead.models.loading.folders import find_base, find_base_origin, resolve_folder
 from fairlead.models.loading.weights_hash import weights_sha256
 from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.roles import Models

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import linear
 
-from fairlead.data.pack import micro_batches, token_batch
+from fairlead.data.batching.pack import micro_batches, token_batch
 from fairlead.data.rendering.parts import remove_reasoning
 from fairlead.data.rendering.render import Tree
 from fairlead.data.rendering.templates import is_prefilled
@@ -30,16 +30,17 @@ from fairlead.models.fast.length_groups import compute_by_length
 from fairlead.models.generic import classify
 from fairlead.models.heads import RewardHeads
 from fairlead.models.image_inputs import ImageInputs
-from fairlead.models.loading.folders import read_base_config
+from fairlead.models.loading.folders import read_base_config, resolve_folder
 from fairlead.models.loading.inference import read_run_settings
-from fairlead.models.loading.load import load_base, load_tokenizer, read_meta, resolve_folder
-from fairlead.models.loading.location import was_trained_on_reasoning
+from fairlead.models.loading.location import read_meta, was_trained_on_reasoning
 from fairlead.models.loading.pretrained import read_config, read_model
 from fairlead.models.loading.reward_start import count_labels, limit_encoder_length, load_encoder
+from fairlead.models.loading.tokenizer import load_tokenizer
 from fairlead.models.lora.saved import read_adapter_score, read_adapter_settings
 from fairlead.models.precision import has_fast_bf16
 from fairlead.models.recovery import BatchLimits
 from fairlead.models.roles import Models
+from fairlead.models.start import load_base
 from fairlead.rollout.rewards.heads import Heads
 from fairlead.rollout.rewards.settings import ModelSource, short_name
 from fairlead.rollout.rewards.validate import quote_sample

@@ -80,11 +80,6 @@ def adapt_signature(function: Function, arguments: Mapping[str, Any] | None = No
     return function
 
 
-def is_async(function: Function) -> bool:
-    """Return whether a function, or the `__call__` method of an object, is a coroutine function."""
-    return any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
-
-
 def _apply_when_ready(result: Any, finish: Callable[[Any], Any]) -> Any:
     """Apply ``finish`` to a result, after awaiting it if necessary."""
 

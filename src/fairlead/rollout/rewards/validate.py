@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
 from fairlead.data.rendering.render import Renderer
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.splits import keyed_hash
 from fairlead.errors import TrainingError
 from fairlead.types import FAILURES, Ranks, Rollout, Scores
 

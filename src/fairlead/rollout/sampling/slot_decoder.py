@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.utils._pytree import tree_map_only
 
-from fairlead.data.pack import token_batch
-from fairlead.data.prefixes import compute_prompt_positions
+from fairlead.data.batching.pack import token_batch
+from fairlead.data.batching.prefixes import compute_prompt_positions
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.attention import build_attention_arguments
 from fairlead.models.lm_head import LogitTransform, last_logits

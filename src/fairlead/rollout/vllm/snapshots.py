@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from fairlead.data.pack import split_by_response, token_batch
+from fairlead.data.batching.pack import split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import CheckpointError
 from fairlead.models.roles import Models

@@ -38,10 +38,6 @@ def _needs_separate_head(models: Models) -> bool:
         return hasattr(models.active_network().get_output_embeddings(), "lora_A") or devices.is_cpu(models.device)
 
 
-def merge_policy_weights(models: Models) -> dict[str, Tensor]:
-    return dict(iter_policy_weights(models))
-
-
 @torch.no_grad()
 def iter_policy_weights(models: Models) -> Iterator[tuple[str, Tensor]]:
     """Yield the policy's weights with the adapters merged in, under the names used in published checkpoints.

@@ -10,8 +10,8 @@ from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt
 from fairlead.config import Recipe
-from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.render import Tree
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import describe_error
 from fairlead.rollout.rewards.settings import has_learned_reward
 from fairlead.rollout.sampling.decoding import release_sampling_memory

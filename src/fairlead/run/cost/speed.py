@@ -13,7 +13,7 @@ import torch
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.sampling import get_probe_key
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.rollout.engines.native import NativeSampler
 from fairlead.types import Prompt, Rollout, Sampling

@@ -17,7 +17,7 @@ from fairlead.algorithms.shared.measurement.sampling import RunSampler, get_prob
 from fairlead.algorithms.shared.preferred import MAX_RECORDS
 from fairlead.config import Recipe
 from fairlead.config.schema import MAX_CHECK_PROMPTS, FilterSection
-from fairlead.data.heldout import hash_prompt, prompt_key
+from fairlead.data.splitting.heldout import hash_prompt, prompt_key
 from fairlead.errors import ConfigError, DataError, TrainingError
 from fairlead.results.diagnostics.damage import GREEDY, SAMPLED
 from fairlead.results.diagnostics.scored_pairs import ScoredPair

@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import has_reasoning
-from fairlead.data.history import read_history
+from fairlead.data.splitting.history import read_history
 from fairlead.errors import RunError, describe_error
 from fairlead.models.saving.card import write_card
 from fairlead.models.saving.save import save_model

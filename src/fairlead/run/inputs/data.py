@@ -16,13 +16,17 @@ import numpy as np
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending
 from fairlead.config.schema import DataSection
-from fairlead.data.agent_rows import load_agent_rows
-from fairlead.data.cache import find_data_cache
-from fairlead.data.conversations import find_openers
-from fairlead.data.convert import PLURALS, convert_distinct, get_target_types
-from fairlead.data.disputes import DISPUTED, MAX_RECORDS, find_disputed, find_disputed_among
-from fairlead.data.filters import apply_filters
-from fairlead.data.heldout import (
+from fairlead.data.filtering.disputes import DISPUTED, MAX_RECORDS, find_disputed, find_disputed_among
+from fairlead.data.filtering.filters import apply_filters
+from fairlead.data.reading.agent_rows import load_agent_rows
+from fairlead.data.reading.convert import PLURALS, convert_distinct, get_target_types
+from fairlead.data.reading.record_sources import has_heldout
+from fairlead.data.reading.records import RecordType, load_records
+from fairlead.data.rendering.trees import GivenSplit
+from fairlead.data.sources import Counts, has_revisions, pin_revision
+from fairlead.data.sources.rows import Disputed, Feedback
+from fairlead.data.splitting.conversations import find_openers
+from fairlead.data.splitting.heldout import (
     find_heldout_fraction,
     note_split,
     problem_key,
@@ -30,16 +34,12 @@ from fairlead.data.heldout import (
     restore_split,
     split_records,
 )
-from fairlead.data.history import History, read_history
-from fairlead.data.lazy import select
-from fairlead.data.mapped import MappedStore
-from fairlead.data.parsed import load_once
-from fairlead.data.record_sources import has_heldout
-from fairlead.data.records import RecordType, load_records
-from fairlead.data.rendering.trees import GivenSplit
-from fairlead.data.sources import Counts, has_revisions, pin_revision
-from fairlead.data.sources.rows import Disputed, Feedback
-from fairlead.data.variants import identify_prompts
+from fairlead.data.splitting.history import History, read_history
+from fairlead.data.splitting.variants import identify_prompts
+from fairlead.data.storage.cache import find_data_cache
+from fairlead.data.storage.lazy import select
+from fairlead.data.storage.mapped import MappedStore
+from fairlead.data.storage.parsed import load_once
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.codec import REDUCED_SIZE
 from fairlead.images.locations import use_image_settings
@@ -359,7 +359,7 @@ def prepare_data(recipe: Recipe, inputs: PythonInputs) -> Recipe:
     paths = _pin_revisions(recipe.data.path, inputs)
     if kind is None or paths is None or inputs.data is not None:
         return recipe
-    from fairlead.data.prepared import prepare_in_cache
+    from fairlead.data.reading.prepared import prepare_in_cache
 
     folders = [prepare_in_cache(kind, path) for path in ([paths] if isinstance(paths, str) else paths)]
     path = folders[0] if isinstance(paths, str) else tuple(folders)

@@ -14,12 +14,12 @@ import numpy as np
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending
 from fairlead.data.formats import match_format
-from fairlead.data.heldout import hash_prompt, note_split, problem_key
-from fairlead.data.history import History
 from fairlead.data.rendering.drafts import to_turns
 from fairlead.data.sources import Counts, Row
-from fairlead.data.splits import keyed_hash
-from fairlead.data.variants import find_first_rows, identify_prompts
+from fairlead.data.splitting.heldout import hash_prompt, note_split, problem_key
+from fairlead.data.splitting.history import History
+from fairlead.data.splitting.splits import keyed_hash
+from fairlead.data.splitting.variants import find_first_rows, identify_prompts
 from fairlead.run.settings.defaults import choose_heldout_size
 from fairlead.types import Prompt
 

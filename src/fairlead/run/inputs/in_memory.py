@@ -92,12 +92,6 @@ def get_unfinished(model: PreTrainedModel) -> UnfinishedRun | None:
     return getattr(model, _UNFINISHED, None)
 
 
-def get_finished(model: PreTrainedModel) -> Path | None:
-    """Return the directory of the finished run that last trained this model object, or the base inside it."""
-    run = getattr(model, _FINISHED, None)
-    return run and run.path
-
-
 def find_start(model: PreTrainedModel, path: Path) -> UnfinishedRun | None:
     """Return the state before the run at ``path``, if that run was the last to train the model."""
     run = get_unfinished(model) or getattr(model, _FINISHED, None)

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
 from fairlead.config.schema import SYSTEM_PROMPT_KEY
-from fairlead.data.cache import find_data_cache
-from fairlead.data.mapped import MappedStore
 from fairlead.data.rendering.jinja import find_template_arguments, with_system_prompt
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.rendering.rendered import RenderedPrompts
 from fairlead.data.rendering.templates import TEMPLATES
 from fairlead.data.rendering.text_pair import create_renderer
 from fairlead.data.sources import clip
+from fairlead.data.storage.cache import find_data_cache
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.errors import ConfigError
 from fairlead.images.markers import MARKER
 from fairlead.images.processor import SIZE_KEY

@@ -8,15 +8,12 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from fairlead.config import Recipe
-from fairlead.data.filters import get_responses, get_turn_texts
+from fairlead.data.filtering.filters import get_responses, get_turn_texts
 from fairlead.errors import ConfigError, ModelError
 from fairlead.models.architecture import is_encoder, require_supported
-from fairlead.models.loading.load import (
-    add_tokens,
-    load_recipe_tokenizer,
-    load_tokenizer,
-)
+from fairlead.models.loading.load import load_recipe_tokenizer
 from fairlead.models.loading.reward_start import limit_encoder_length
+from fairlead.models.loading.tokenizer import add_tokens, load_tokenizer
 from fairlead.run.inputs.data import PythonInputs
 from fairlead.types import PAIR_TEMPLATE, Record, Text
 

@@ -139,12 +139,12 @@ def _list_defaults(job: Job) -> set[str]:
     # A penalty acts on the whole response, so it could oppose any part of the reward that is not a reward model.
     if job.has_only_reward_models:
         names |= {"repetition_penalty", "off_topic_penalty", "unfinished_penalty", "formatting_penalty"}
-        if _get_stop_setting(recipe) == "auto":
+        if get_stop_setting(recipe) == "auto":
             names.add("stop_when_overoptimised")
     return names
 
 
-def _get_stop_setting(recipe: Recipe) -> bool | str:
+def get_stop_setting(recipe: Recipe) -> bool | str:
     return getattr(recipe.settings, "stop_when_overoptimised", False)
 
 
@@ -153,7 +153,7 @@ def _list_requested(recipe: Recipe) -> set[str]:
     switches = {
         "retention": recipe.train.retention,
         "early_stopping": recipe.train.early_stopping_patience is not None,
-        "stop_when_overoptimised": _get_stop_setting(recipe) is True,
+        "stop_when_overoptimised": get_stop_setting(recipe) is True,
         "save_best": recipe.train.save_best,
     }
     return {name for name, is_on in switches.items() if is_on}

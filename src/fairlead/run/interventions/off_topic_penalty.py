@@ -6,7 +6,7 @@ responses show which of them are wanted. By default, a run without chosen respon
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from fairlead.algorithms.shared.measurement.dependence import NUM_OTHER_PROMPTS, DependenceMeter
 from fairlead.results.diagnostics.defects import (
@@ -14,6 +14,7 @@ from fairlead.results.diagnostics.defects import (
     MIN_SHARING_PROMPTS,
     Norms,
     ParsedResponse,
+    measure_copying,
     measure_defects,
 )
 from fairlead.results.diagnostics.repetition import RepetitionLimit
@@ -75,23 +76,28 @@ class OffTopicPenalty(Penalty):
 
         severities: list[float] = []
         for response in responses:
-            defects = measure_defects(response, norms)
             # A refusal suits any prompt, but the chosen responses may show that the user wants some.
-            is_excused = calibration.get("excuses_refusals", False) and defects.get("declining")
-            severities.append(0.0 if is_excused else _combine_severities(defects))
+            is_excused = calibration.get("excuses_refusals", False) and measure_defects(response, norms).get(
+                "declining"
+            )
+            severities.append(0.0 if is_excused else _measure_severity(response, norms))
         return severities
 
     def describe_defect(self) -> str:
         return "ignoring the prompt"
 
 
-def _combine_severities(defects: Mapping[str, float]) -> float:
-    """Copying the prompt is the easiest way to depend on it, so it must not avoid this penalty."""
-    return max(defects.get("off_topic", 0.0), defects.get("parroting", 0.0))
+def _measure_severity(response: ParsedResponse, norms: Norms) -> float:
+    severity = measure_defects(response, norms).get("off_topic", 0.0)
+    if not response.tokens or norms.copied_share is None:
+        return severity
+
+    # Copying the prompt is the easiest way to depend on it, so it must not avoid this penalty.
+    return max(severity, measure_copying(response, norms.repetition.size) - norms.copied_share)
 
 
 def _count_penalised(responses: Sequence[ParsedResponse], norms: Norms) -> int:
-    severities = [_combine_severities(measure_defects(response, norms)) for response in responses]
+    severities = [_measure_severity(response, norms) for response in responses]
     return sum(severity >= MIN_SEVERITY for severity in severities)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fairlead.algorithms.shared.preferred import score_preferred
-from fairlead.data.disputes import is_explained_by_wording
+from fairlead.data.filtering.disputes import is_explained_by_wording
 from fairlead.run.interventions.base import Calibration, Intervention, NotApplicableError, Setup
 from fairlead.types import Pass, Preference
 

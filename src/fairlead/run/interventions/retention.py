@@ -16,7 +16,7 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, RunSampler, get_probe_key
 from fairlead.algorithms.shared.online.pretrain_mix import TextSource
-from fairlead.data.pack import micro_batches, token_batch, token_fields
+from fairlead.data.batching.pack import micro_batches, token_batch, token_fields
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.convert import to_list
 from fairlead.ops.divergence import coarsen_logprobs, compute_divergence, map_logits

@@ -8,9 +8,9 @@ from importlib import resources
 from itertools import chain
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.data.heldout import prompt_key
-from fairlead.data.records import load_records
+from fairlead.data.reading.records import load_records
 from fairlead.data.sources import clip
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import ConfigError, DataError
 from fairlead.rollout.rows import select_round_prompts
 from fairlead.run.monitoring.other_prompts import add_system_prompts

@@ -12,7 +12,7 @@ from typing import Any
 from fairlead.errors import Interrupted, RanksError, describe_error
 from fairlead.results.diagnostics.damage import DefectFinding
 from fairlead.run.interventions.base import Action, Intervention, Setup
-from fairlead.run.interventions.catalog import Job
+from fairlead.run.interventions.catalog import Job, get_stop_setting
 from fairlead.run.interventions.evidence import CheckpointEvidence, EvaluationEvidence, StepEvidence
 from fairlead.run.monitoring.candidates import list_part_starts
 from fairlead.run.monitoring.interim_check import InterimCheck
@@ -26,7 +26,7 @@ class StopWhenOveroptimised(Intervention):
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
         stage = setup.stage
-        self._reads_evaluations = stage.settings.stop_when_overoptimised is True or self.name in setup.named
+        self._reads_evaluations = get_stop_setting(stage.recipe) is True or self.name in setup.named
 
         # A function or a rubric is the goal itself, so the form of the responses is no reason to stop pursuing it.
         self.needs_start = can_check_responses(stage) and Job(stage.recipe, stage.objects).has_only_reward_models

@@ -13,7 +13,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import create_toolbox
 from fairlead.config import AdapterSection, Recipe
 from fairlead.data.columns.wording import describe_columns
-from fairlead.data.records import summarise_counts
+from fairlead.data.reading.records import summarise_counts
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts
 from fairlead.data.sources.rows import Disputed

@@ -23,6 +23,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.models import patches
 from fairlead.models.architecture import convert_model, count_embeddings, find_score_head
 from fairlead.models.fast import attention
+from fairlead.models.loading.reward_tokenizer import configure_for_classifier
 from fairlead.models.lora.adapters import remove_adapters, save_adapter
 from fairlead.models.lora.given import SCORE_WEIGHT, list_adapter_weights
 from fairlead.models.lora.plain_peft import hide_bitsandbytes, hide_spurious_warnings
@@ -30,7 +31,6 @@ from fairlead.models.patches import Patch
 from fairlead.models.precision import choose_training_dtype
 from fairlead.models.roles import Models
 from fairlead.models.roles.role_layout import stop_recomputing, unwrap_peft
-from fairlead.models.saving.reward_tokenizer import configure_for_classifier
 from fairlead.models.saving.save import build_classifier, list_end_tokens, replace_template
 from fairlead.models.twin import make_twin
 from fairlead.rollout.vllm.local import close_engine

@@ -22,8 +22,8 @@ from fairlead.algorithms import find
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.config.resolve import Choices
-from fairlead.data.history import read_history
 from fairlead.data.sources import get_revision, has_revisions
+from fairlead.data.splitting.history import read_history
 from fairlead.errors import RunError
 from fairlead.images.processor import SIZE_KEY
 from fairlead.models.fast.fast_paths import FastPaths

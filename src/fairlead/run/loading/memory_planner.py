@@ -12,7 +12,7 @@ from typing import Any
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.config import Recipe
 from fairlead.config.resolve import ResolvedRecipe
-from fairlead.data.filters import check_trainable
+from fairlead.data.filtering.filters import check_trainable
 from fairlead.data.rendering.render import Renderer
 from fairlead.errors import ConfigError, MemoryLimitError, ModelError, describe_error
 from fairlead.models.fast.fast_paths import MERGED_WEIGHTS, FastPaths

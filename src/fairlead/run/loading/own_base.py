@@ -20,10 +20,10 @@ from torch import Tensor
 from fairlead.errors import RunError, describe_error
 from fairlead.models.loading.folders import read_base_config
 from fairlead.models.loading.load import Base
+from fairlead.models.loading.stored_weights import StoredWeights
+from fairlead.models.loading.tensors import Tensors
 from fairlead.models.loading.weights_hash import find_weights_folder
 from fairlead.models.lora.targets import get_embeddings
-from fairlead.models.merge.tensors import Tensors
-from fairlead.models.merge.weights import StoredWeights
 from fairlead.models.saving.files import copy_processor_files, finish_files, without_generation_config
 from fairlead.utils.files import move
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fairlead.config import Recipe
 from fairlead.config.automatic import fill_pending, is_pending, replace_chosen
 from fairlead.data.columns.example import describe_example
-from fairlead.data.filters import check_trainable
+from fairlead.data.filtering.filters import check_trainable
 from fairlead.data.rendering.render import Renderer
 from fairlead.data.sources import Counts, clip
 from fairlead.errors import ConfigError

@@ -11,10 +11,8 @@ from fairlead.algorithms.settings.ppo import ValueSettings
 from fairlead.algorithms.settings.reward import Settings as RewardSettings
 from fairlead.config import Recipe
 from fairlead.errors import ConfigError
-from fairlead.models.loading.load import (
-    Base,
-    resolve_folder,
-)
+from fairlead.models.loading.folders import resolve_folder
+from fairlead.models.loading.load import Base
 from fairlead.models.lora.saved import StartAdapter
 from fairlead.models.precision import choose_autocast_dtype
 from fairlead.models.roles import Models

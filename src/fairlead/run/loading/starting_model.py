@@ -17,9 +17,10 @@ from fairlead.models.architecture import convert_model, find_score_head, get_lm_
 from fairlead.models.fast.device_checks import check_float16
 from fairlead.models.fast.fast_paths import FastPaths
 from fairlead.models.heads import build_label_config
-from fairlead.models.loading.load import Base, load_base, prepare
+from fairlead.models.loading.load import Base, prepare
 from fairlead.models.loading.streaming import ShardTarget, stream_layers
 from fairlead.models.precision import tries_float16
+from fairlead.models.start import load_base
 from fairlead.utils import devices
 from fairlead.utils.devices import pick_device
 from fairlead.utils.messages import WarningText

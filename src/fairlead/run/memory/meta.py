@@ -12,10 +12,12 @@ from fairlead.config import ModelSection, QuantizeSection
 from fairlead.errors import ModelError
 from fairlead.models.architecture import get_classifier_class, get_language_model_class, is_encoder
 from fairlead.models.loading.folders import read_base_config
-from fairlead.models.loading.load import Base, build, find_start_adapter, prepare
+from fairlead.models.loading.load import Base, prepare
 from fairlead.models.loading.pretrained import read_config
 from fairlead.models.loading.quantize import get_stored_quantisation, prepare_quantised
+from fairlead.models.loading.scratch import build
 from fairlead.models.precision import choose_dtype, choose_training_dtype
+from fairlead.models.start import find_start_adapter
 from fairlead.run.memory import sizes
 from fairlead.run.memory.bundled import find_bundled_config, list_bundled_configs
 from fairlead.utils import devices

@@ -7,8 +7,9 @@ from torch import nn
 
 from fairlead.config import AdapterSection, ModelSection, QuantizeSection, Recipe
 from fairlead.models.architecture import get_classifier_class, is_encoder
+from fairlead.models.loading.folders import resolve_folder
 from fairlead.models.loading.inference import read_run_settings
-from fairlead.models.loading.load import read_meta, resolve_folder
+from fairlead.models.loading.location import read_meta
 from fairlead.models.lora.saved import read_adapter_settings
 from fairlead.models.roles import Models
 from fairlead.rollout.rewards import classifier_dtype, model_paths

@@ -11,7 +11,7 @@ from torch import nn
 
 from fairlead.algorithms.settings.tuning import get_tuning
 from fairlead.config import Recipe
-from fairlead.data.pack import group_responses, token_batch
+from fairlead.data.batching.pack import group_responses, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.architecture import list_fused_experts
 from fairlead.models.heads import get_hidden_size

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fairlead.config import Recipe
-from fairlead.data.pack import group_step_items, split_responses
+from fairlead.data.batching.pack import group_step_items, split_responses
 from fairlead.data.rendering.render import Renderer, Tree
 from fairlead.ops.sampling import permutation, stream_key
 from fairlead.types import Prompt, RoundSizes, Text

@@ -13,7 +13,7 @@ from fairlead.algorithms.shared.measurement.baseline import Baseline
 from fairlead.algorithms.shared.measurement.dependence import MAX_TOKENS
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE, BUILTIN_KEY, get_probe_key
 from fairlead.algorithms.shared.preferred import MAX_RECORDS
-from fairlead.data.filters import get_turn_texts
+from fairlead.data.filtering.filters import get_turn_texts
 from fairlead.data.rendering.render import Renderer
 from fairlead.results.diagnostics import questions
 from fairlead.results.diagnostics.damage import EARLIER, EVERYDAY, FIRST_LOOK, GREEDY, QUESTIONS, SAMPLED, SET_NAMES

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.data.disputes import divide_records, list_examples
-from fairlead.data.heldout import hash_prompt, prompt_key
+from fairlead.data.filtering.disputes import divide_records, list_examples
 from fairlead.data.sources.rows import Feedback
+from fairlead.data.splitting.heldout import hash_prompt, prompt_key
 from fairlead.results.diagnostics.classifier import Exchange
 from fairlead.results.diagnostics.defects import MIN_SEVERITY, Norms, ParsedResponse, measure_defects
 from fairlead.results.diagnostics.likeness import Answer, Likeness, score_likeness

@@ -16,10 +16,10 @@ from torch import Tensor
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.responses import log_ratios, response_lengths, response_logprobs
-from fairlead.data.conversations import find_openers
-from fairlead.data.heldout import prompt_key
-from fairlead.data.history import read_history
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.conversations import find_openers
+from fairlead.data.splitting.heldout import prompt_key
+from fairlead.data.splitting.history import read_history
+from fairlead.data.splitting.splits import keyed_hash
 from fairlead.ops.convert import to_list
 from fairlead.results.diagnostics import learning
 from fairlead.results.diagnostics.learning import Prediction

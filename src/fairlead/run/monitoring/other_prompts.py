@@ -14,8 +14,8 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt
 from fairlead.algorithms.shared.measurement.sampling import BATCH_SIZE
 from fairlead.algorithms.shared.preferred import MAX_RECORDS, NUM_RESPONSES, select_preferred
-from fairlead.data.heldout import prompt_key
 from fairlead.data.rendering.drafts import to_turns
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import RunError
 from fairlead.results.diagnostics.defects import MIN_SHARING_PROMPTS
 from fairlead.results.diagnostics.selection import Purpose

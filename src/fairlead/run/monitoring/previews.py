@@ -8,7 +8,7 @@ from typing import Any
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.baseline import as_prompt
 from fairlead.algorithms.shared.measurement.sampling import RunSampler
-from fairlead.data.heldout import prompt_key
+from fairlead.data.splitting.heldout import prompt_key
 from fairlead.errors import RanksError, describe_error
 from fairlead.results.diagnostics.responses import format_episode
 from fairlead.results.tracking import RunDirectory

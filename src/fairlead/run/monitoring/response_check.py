@@ -247,13 +247,12 @@ class ResponseCheck:
                 self._jobs[batch] = baseline.limit_length(self._jobs[batch], known.limit)
                 start[batch] = known.responses
 
-        # The built-in prompts get their own batches here, so that the cached responses do not depend on the data.
-        for names, is_cached in ((BUILTIN_LIMITS, True), ([EARLIER, *COMPARED_SETS], False)):
-            group = [batch for batch in batches if batch.name in names and batch not in start]
-            results = baseline.sample_past_reasoning([self._jobs[batch] for batch in group], is_cached=is_cached)
-            for batch, (job, rollouts) in zip(group, results, strict=True):
-                self._jobs[batch] = job
-                start[batch] = self._grade(batch, baseline.parse(rollouts))
+        names = {*BUILTIN_LIMITS, EARLIER, *COMPARED_SETS}
+        missing = [batch for batch in batches if batch not in start and batch.name in names]
+        results = baseline.sample_past_reasoning([self._jobs[batch] for batch in missing])
+        for batch, (job, rollouts) in zip(missing, results, strict=True):
+            self._jobs[batch] = job
+            start[batch] = self._grade(batch, baseline.parse(rollouts))
 
         self._complete(start, [batch for batch in batches if batch.name == GREEDY])
 
@@ -325,7 +324,10 @@ class ResponseCheck:
         sides = (self.responses[START], self._taught, responses)
         groups = [side[batch] for side in sides for batch in batches if batch in side]
         missing = [
-            (group, index) for group in groups for index, each in enumerate(group) if each.tokens and not each.logprobs
+            (group, index)
+            for group in groups
+            for index, each in enumerate(group)
+            if each.tokens and each.dependence is None
         ]
         if missing:
             scored = self._baseline.score([group[index] for group, index in missing])

@@ -181,7 +181,8 @@ class Planner:
             feedback=data.counts["train"].feedback,
         )
 
-        notes = [line for line in said if "data.max_length" in line and isinstance(line, messages.WarningText)]
+        warnings = [line for line in said if isinstance(line, messages.WarningText)]
+        notes: list[str] = [line for line in warnings if "data.max_length" in line]
         if ranks.is_sharded:
             notes.append(f"the weights are sharded over {machine.num_ranks} GPUs")
         if has_automatic_limit(resolved):

@@ -108,7 +108,7 @@ class Baseline:
             ((job, rollouts),) = self.sample_past_reasoning([job])
         return job.sampling, rollouts
 
-    def sample_past_reasoning(self, jobs: Sequence[Job], *, is_cached: bool = False) -> list[tuple[Job, list[Rollout]]]:
+    def sample_past_reasoning(self, jobs: Sequence[Job]) -> list[tuple[Job, list[Rollout]]]:
         """Sample without tools, and again with all the room there is if the model spends the tokens on reasoning.
 
         Returns each job with its final length limit, and its rollouts.
@@ -116,7 +116,7 @@ class Baseline:
         stage = self._stage
         sampler = RunSampler(stage)
         jobs = [self.limit_length(job, job.sampling.max_new_tokens) for job in jobs]
-        results = list(zip(jobs, sampler.sample_together(jobs, is_cached=is_cached), strict=True))
+        results = list(zip(jobs, sampler.sample_together(jobs), strict=True))
 
         repeated: dict[int, Job] = {}
         for index, (job, rollouts) in enumerate(results):
@@ -124,7 +124,7 @@ class Baseline:
             if is_cut_while_reasoning(self.parse(rollouts), job.sampling.max_new_tokens) and longer != job:
                 repeated[index] = longer
 
-        longer_rollouts = sampler.sample_together(list(repeated.values()), is_cached=is_cached)
+        longer_rollouts = sampler.sample_together(list(repeated.values()))
         for (index, job), rollouts in zip(repeated.items(), longer_rollouts, strict=True):
             results[index] = (job, rollouts)
         return results

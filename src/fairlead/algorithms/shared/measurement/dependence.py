@@ -1,4 +1,4 @@
-"""Scores replies with the starting model: how fluent they are, and how much they depend on their prompt.
+"""Scores replies with the starting model: how much they depend on their prompt.
 
 The dependence is the pointwise mutual information of a reply and its prompt. Reasoning is left out, because a reply
 follows from it whatever the prompt is.
@@ -14,9 +14,8 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.measurement.logprobs import compute_response_logprobs
 from fairlead.data.rendering.render import Tree
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.splits import keyed_hash
 from fairlead.images.markers import keep_last
-from fairlead.ops.convert import to_list
 from fairlead.results.diagnostics.defects import ParsedResponse
 
 Tokens = tuple[int, ...]
@@ -43,13 +42,13 @@ class DependenceMeter:
         """The tokens that the template writes before a reply without reasoning."""
 
     def measure(self, responses: Sequence[ParsedResponse], own: Sequence[Tensor] | None = None) -> list[ParsedResponse]:
-        """Add `dependence` and `logprobs`. ``own`` are the log-probabilities of the whole responses, if known."""
+        """Add `dependence`. ``own`` are the log-probabilities of the whole responses, if known."""
         replies = [each for each in responses if each.tokens]
         if own is None or [len(row) for row in own] != [len(each.tokens) for each in replies]:
-            own = self._score([(tuple(each.prompt_tokens), each.tokens) for each in replies])
+            own = self._score([(tuple(each.prompt_tokens), each.tokens[:MAX_TOKENS]) for each in replies])
         other = self._score([(self._swap(tuple(each.prompt_tokens)), each.tokens[:MAX_TOKENS]) for each in replies])
         measured = (
-            replace(each, logprobs=to_list(row), dependence=float(row[:MAX_TOKENS].sum() - other_row.sum()))
+            replace(each, dependence=float(row[:MAX_TOKENS].sum() - other_row.sum()))
             for each, row, other_row in zip(replies, own, other, strict=True)
         )
         return [next(measured) if each.tokens else each for each in responses]

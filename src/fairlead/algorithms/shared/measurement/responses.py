@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.data.filters import get_turn_texts
+from fairlead.data.filtering.filters import get_turn_texts
 from fairlead.data.rendering.parts import find_reply_start, split_response
 from fairlead.data.rendering.render import Renderer
 from fairlead.images.markers import hide_markers

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
-from fairlead.algorithms.shared.measurement.response_cache import sample_with_cache
 from fairlead.algorithms.shared.servers import open_servers
 from fairlead.models.roles import Models
 from fairlead.rollout.engines.native import NativeSampler
@@ -81,24 +80,18 @@ class RunSampler:
                 ranks=self._stage.ranks,
             )
 
-    def sample_together(self, jobs: Sequence[Job], *, is_cached: bool = False) -> list[list[Rollout]]:
-        """Sample several jobs in common batches, without tools.
-
-        With ``is_cached``, the responses that this process samples are kept in the user's cache.
-        """
+    def sample_together(self, jobs: Sequence[Job]) -> list[list[Rollout]]:
+        """Sample several jobs in common batches, without tools."""
         if not jobs:
             return []
         stage = self._stage
         shares = [self._take_share(job) for job in jobs]
-        cache = stage.cache if is_cached and not stage.ranks.is_sharded else None  # Its key needs all weights.
 
         with stage.models.gathered_weights(), stage.ranks.shared_errors():
             if self._servers is not None:
                 self._servers.publish(jobs[0].prompts, needs_logprobs=False)
                 return self._servers.generate_together(shares)
-            if cache is None:
-                return self._native.generate_together(shares)
-            return sample_with_cache(stage.models, self._native, shares, cache)
+            return self._native.generate_together(shares)
 
     def _take_share(self, job: Job) -> Job:
         share = self._stage.ranks.split_range(len(job.prompts))

@@ -9,8 +9,8 @@ from functools import partial
 from pydantic import BaseModel
 
 from fairlead.algorithms.shared.context import RunContext
-from fairlead.data.loader import DatasetSource
-from fairlead.data.pack import preference_batch
+from fairlead.data.batching.loader import DatasetSource
+from fairlead.data.batching.pack import preference_batch
 from fairlead.data.rendering.trees import count_tokens
 from fairlead.types import Algorithm, Pass, Preference
 

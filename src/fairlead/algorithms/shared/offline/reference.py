@@ -22,14 +22,14 @@ from torch import Tensor
 from fairlead import __version__
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline import reference_files as files
-from fairlead.data.cache import cache_folder, read_with_checksum
-from fairlead.data.codec import decode_value, encode_value
-from fairlead.data.lazy import derive, select
-from fairlead.data.loader import DatasetSource
-from fairlead.data.mapped import MappedStore
-from fairlead.data.pack import micro_batches, split_by_response, token_batch
+from fairlead.data.batching.loader import DatasetSource
+from fairlead.data.batching.pack import micro_batches, split_by_response, token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.data.rendering.trees import count_tokens
+from fairlead.data.storage.cache import cache_folder, read_with_checksum
+from fairlead.data.storage.codec import decode_value, encode_value
+from fairlead.data.storage.lazy import derive, select
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.errors import DataError
 from fairlead.models.roles import Models
 from fairlead.models.roles.shards import is_sharded

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fairlead.data.cache import read_with_checksum, write_with_checksum
 from fairlead.data.sources import atomic_write
+from fairlead.data.storage.cache import read_with_checksum, write_with_checksum
 from fairlead.errors import DataError
 from fairlead.utils import messages
 

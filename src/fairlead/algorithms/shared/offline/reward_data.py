@@ -15,9 +15,9 @@ from torch import Tensor
 from fairlead.algorithms.settings.reward import Settings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.unpaired import label_source
-from fairlead.data.lazy import select
-from fairlead.data.loader import DatasetSource
-from fairlead.data.pack import preference_batch, ranking_batch
+from fairlead.data.batching.loader import DatasetSource
+from fairlead.data.batching.pack import preference_batch, ranking_batch
+from fairlead.data.storage.lazy import select
 from fairlead.errors import DataError
 from fairlead.ops.sampling import keyed_uniform, stream_key
 from fairlead.types import Preference, PreferenceBatch, Ranking, RankingBatch

@@ -10,10 +10,10 @@ from torch import Tensor
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.offline.reference import attach_reference
 from fairlead.algorithms.shared.offline.responses import response_logprobs
-from fairlead.data.lazy import concatenate, derive, transform
-from fairlead.data.loader import DatasetSource, shuffle_indices
-from fairlead.data.pack import labelled_batch
+from fairlead.data.batching.loader import DatasetSource, shuffle_indices
+from fairlead.data.batching.pack import labelled_batch
 from fairlead.data.rendering.render import Tree
+from fairlead.data.storage.lazy import concatenate, derive, transform
 from fairlead.errors import DataError
 from fairlead.ops.sampling import stream_key
 from fairlead.types import Labelled, LabelledBatch, Mean, Metrics, Outputs

@@ -7,7 +7,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.episodes import add_episodes
 from fairlead.algorithms.shared.online.reward_check import add_reward_check
 from fairlead.algorithms.shared.servers import open_servers
-from fairlead.data.lazy import concatenate
+from fairlead.data.storage.lazy import concatenate
 from fairlead.errors import ConfigError
 from fairlead.rollout import reply_cache
 from fairlead.rollout.engines import open_sampler

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from fairlead.algorithms.settings.online import MixedSettings
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.likelihood import nll
-from fairlead.data.loader import shuffle_indices
-from fairlead.data.pack import group_step_items, split_texts, token_fields
-from fairlead.data.records import load_records
+from fairlead.data.batching.loader import shuffle_indices
+from fairlead.data.batching.pack import group_step_items, split_texts, token_fields
+from fairlead.data.reading.records import load_records
 from fairlead.data.rendering.render import Tree
 from fairlead.ops.sampling import stream_key
 from fairlead.types import Demonstration, MixedBatch, Pass, Term, Text, TokenBatch

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.preferred import NUM_RESPONSES, find_reward_runs, read_preferred
-from fairlead.data.filters import get_turn_texts
+from fairlead.data.filtering.filters import get_turn_texts
 from fairlead.errors import Interrupted, describe_error
 from fairlead.images.markers import hide_markers
 from fairlead.results.diagnostics.doubts import doubt_subject, list_doubts

@@ -23,7 +23,7 @@ from fairlead.algorithms.shared.context import RunContext
 from fairlead.algorithms.shared.online.pretrain_mix import TextSource
 from fairlead.algorithms.shared.online.redundancy import remove_redundant
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
-from fairlead.data.pack import group_responses, group_step_items, rollout_batch
+from fairlead.data.batching.pack import group_responses, group_step_items, rollout_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.errors import CheckpointError, TrainingError
 from fairlead.ops.convert import to_list

@@ -20,7 +20,7 @@ from fairlead.algorithms.shared.online.pretrain_mix import MixedSource
 from fairlead.algorithms.shared.online.reward_check import report_doubts
 from fairlead.algorithms.shared.online.reward_shaping import ShapedRewards, Shaper
 from fairlead.algorithms.shared.online.rollout_source import Estimator, RolloutSource, RoundTargets
-from fairlead.data.pack import token_batch
+from fairlead.data.batching.pack import token_batch
 from fairlead.data.rendering.render import Tree
 from fairlead.models.fast.fast_paths import make_probe_ids
 from fairlead.models.fast.frozen_layers import open_frozen_layer_cache

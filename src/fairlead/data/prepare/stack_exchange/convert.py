@@ -16,7 +16,7 @@ from typing import Any
 from scipy.cluster.hierarchy import DisjointSet
 
 from fairlead.data.sources import Counts, Dropped
-from fairlead.data.splits import assign_split, keyed_hash
+from fairlead.data.splitting.splits import assign_split, keyed_hash
 from fairlead.errors import DataError
 
 from .dump import Site, find_sites

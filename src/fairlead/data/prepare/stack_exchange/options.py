@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from fairlead.data.splits import assign_split
+from fairlead.data.splitting.splits import assign_split
 from fairlead.errors import ConfigError
 
 

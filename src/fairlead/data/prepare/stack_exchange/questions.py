@@ -16,7 +16,7 @@ from itertools import combinations
 from typing import Literal
 
 from fairlead.data.sources import Counts
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.splits import keyed_hash
 
 
 @dataclass(frozen=True, slots=True)

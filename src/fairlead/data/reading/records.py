@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 from fairlead.data.columns.sample import RowSample
 from fairlead.data.columns.usage import account_for_columns
 from fairlead.data.columns.wording import warn_of_doubts
-from fairlead.data.convert import PLURALS
 from fairlead.data.formats import FORMATS, Notes, RecordType, match_format, normalise_fields
 from fairlead.data.formats.annotations import join_annotation_rows
 from fairlead.data.formats.open_webui import expand_chats
@@ -32,11 +31,10 @@ from fairlead.data.formats.threads import (
     join_group,
     lacks_prompt,
 )
-from fairlead.data.label_audit import LabelAudit
-from fairlead.data.lazy import concatenate, select
-from fairlead.data.mapped import MappedStore
-from fairlead.data.record_sources import Rows, open_sources
-from fairlead.data.row_parser import (
+from fairlead.data.reading.convert import PLURALS
+from fairlead.data.reading.label_audit import LabelAudit
+from fairlead.data.reading.record_sources import Rows, open_sources
+from fairlead.data.reading.row_parser import (
     CONVERSION_NOTE,
     FORMAT_NOTE,
     IMAGE_NOTE,
@@ -49,7 +47,9 @@ from fairlead.data.row_parser import (
 )
 from fairlead.data.sources import Counts, Dropped, Row
 from fairlead.data.sources.folders import interleave_labels
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.splits import keyed_hash
+from fairlead.data.storage.lazy import concatenate, select
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.locations import get_image_settings
 from fairlead.images.markers import MARKER

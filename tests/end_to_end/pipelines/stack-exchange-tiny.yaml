@@ -1,7 +1,7 @@
 # The whole RLHF pipeline on published Stack Exchange dumps, formatted as `Question: ... Answer: ...`, with a
 # 5M-parameter model trained from scratch.
 #
-#   fairlead pipeline stack-exchange-tiny data.path=FOLDER_OF_DUMPS data.text=FOLDER_OF_PLAIN_TEXT
+#   fairlead pipeline stack-exchange-tiny.yaml data.path=FOLDER_OF_DUMPS data.text=FOLDER_OF_PLAIN_TEXT
 #
 # Data: https://archive.org/details/stackexchange (CC BY-SA), and any folder of .txt files for pretraining.
 # On a few small sites, a reward model of this size is less accurate than a length-only baseline. The `folds` stage

@@ -7,8 +7,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, cast
 
-from fairlead.data.convert import PLURALS, get_source_types
 from fairlead.data.formats import Notes, RecordType
+from fairlead.data.reading.convert import PLURALS, get_source_types
 from fairlead.data.sources import Row, read_source
 from fairlead.data.sources.arrow import remove_arrow_padding
 from fairlead.errors import DataError

@@ -9,7 +9,7 @@ from itertools import compress
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.data.filters import get_turn_texts
+from fairlead.data.filtering.filters import get_turn_texts
 from fairlead.data.rendering.templates import render_turn
 from fairlead.images.markers import hide_markers
 from fairlead.results.diagnostics.classifier import MIDPOINT, Exchange, place_responses

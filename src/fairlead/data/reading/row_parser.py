@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from fairlead.data.convert import CONVERSIONS, PLURALS, convert, get_source_types, get_target_types
 from fairlead.data.formats import (
     FORMATS,
     Format,
@@ -29,7 +28,8 @@ from fairlead.data.formats.mapped_fields import complete_fields
 from fairlead.data.formats.prompts import select_prompt_fields
 from fairlead.data.formats.scores import convert_thumbs, find_score_column
 from fairlead.data.formats.turns import as_list, as_turns
-from fairlead.data.label_audit import LabelAudit
+from fairlead.data.reading.convert import CONVERSIONS, PLURALS, convert, get_source_types, get_target_types
+from fairlead.data.reading.label_audit import LabelAudit
 from fairlead.data.sources import Dropped, Row, clip
 from fairlead.errors import DataError
 from fairlead.images.markers import MARKER

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.data.heldout import prompt_key
-from fairlead.data.lazy import select
-from fairlead.data.variants import find_first_rows, identify_prompts
+from fairlead.data.splitting.heldout import prompt_key
+from fairlead.data.splitting.variants import find_first_rows, identify_prompts
+from fairlead.data.storage.lazy import select
 from fairlead.types import Record, Text
 
 MAX_BRANCHES = 4

@@ -1,7 +1,7 @@
 # The whole RLHF pipeline on the published HH-RLHF transcripts (gzipped JSONL), with a 5M-parameter model trained from
 # scratch.
 #
-#   fairlead pipeline hh-tiny data.path=harmless-base/test.jsonl.gz data.text=FOLDER_OF_PLAIN_TEXT
+#   fairlead pipeline hh-tiny.yaml data.path=harmless-base/test.jsonl.gz data.text=FOLDER_OF_PLAIN_TEXT
 #
 # Data: harmless-base/test.jsonl.gz from Anthropic/hh-rlhf (MIT), which contains offensive text, and any folder of .txt
 # files for pretraining. The settings suit 1,600 transcripts and 6.5 MB of plain text.

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fairlead.data.variants import Identities
+from fairlead.data.splitting.variants import Identities
 from fairlead.results.diagnostics.statistics import MIN_PROMPTS
 from fairlead.results.tracking import RunDirectory
 from fairlead.results.tracking.results import get_run_folder

@@ -12,11 +12,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fairlead.data.lazy import derive
-from fairlead.data.mapped import MappedStore
-from fairlead.data.prefixes import compute_prompt_positions, link_branches
+from fairlead.data.batching.prefixes import compute_prompt_positions, link_branches
 from fairlead.data.rendering.render import Tree
 from fairlead.data.rendering.trees import count_tokens
+from fairlead.data.storage.lazy import derive
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.ops.scores import attribute_pairs
 from fairlead.types import (
     LabelledBatch,

@@ -9,7 +9,7 @@ from typing import Any
 from fairlead.data.formats import RecordType
 from fairlead.data.formats.responses import is_same_turn, split_responses
 from fairlead.data.sources import Counts, Dropped
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.splits import keyed_hash
 from fairlead.types import (
     Demonstration,
     Labelled,

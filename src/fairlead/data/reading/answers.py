@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fairlead.data.convert import PLURALS
 from fairlead.data.formats import (
     FORMATS,
     Format,
@@ -18,9 +17,10 @@ from fairlead.data.formats import (
     match_format,
     read_ranked_responses,
 )
-from fairlead.data.label_audit import LabelAudit
-from fairlead.data.record_sources import is_prepared
-from fairlead.data.row_parser import UNKNOWN_LABEL, normalise_row
+from fairlead.data.reading.convert import PLURALS
+from fairlead.data.reading.label_audit import LabelAudit
+from fairlead.data.reading.record_sources import is_prepared
+from fairlead.data.reading.row_parser import UNKNOWN_LABEL, normalise_row
 from fairlead.data.sources import Dropped, Row, read_source
 from fairlead.errors import DataError
 from fairlead.types import (

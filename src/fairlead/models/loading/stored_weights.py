@@ -7,7 +7,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from fairlead.models.loading.quantize import CLASSES
-from fairlead.models.merge.tensors import Tensors
+from fairlead.models.loading.tensors import Tensors
 
 
 class Weights(Protocol):

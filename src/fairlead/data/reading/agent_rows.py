@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-from fairlead.data.mapped import MappedStore
-from fairlead.data.record_sources import Rows, open_sources
+from fairlead.data.reading.record_sources import Rows, open_sources
 from fairlead.data.sources import Counts, Row
-from fairlead.data.splits import keyed_hash
+from fairlead.data.splitting.splits import keyed_hash
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.errors import DataError
 from fairlead.types import Prompt
 

@@ -15,17 +15,17 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal
 
 from fairlead.config import FilterSection
+from fairlead.data.filtering.near_duplicates import near_duplicates, split_words
 from fairlead.data.formats import Notes, RecordType, recognise
 from fairlead.data.formats.open_webui import expand_chats
-from fairlead.data.heldout import prompt_key
-from fairlead.data.label_audit import LabelAudit
-from fairlead.data.lazy import select
-from fairlead.data.near_duplicates import near_duplicates, split_words
-from fairlead.data.record_sources import has_heldout
-from fairlead.data.records import load_records
+from fairlead.data.reading.label_audit import LabelAudit
+from fairlead.data.reading.record_sources import has_heldout
+from fairlead.data.reading.records import load_records
+from fairlead.data.reading.row_parser import normalise_row, read_label
 from fairlead.data.rendering.trees import LengthCounts
-from fairlead.data.row_parser import normalise_row, read_label
 from fairlead.data.sources import Counts, Dropped, Row, read_source
+from fairlead.data.splitting.heldout import prompt_key
+from fairlead.data.storage.lazy import select
 from fairlead.errors import ConfigError, DataError
 from fairlead.images.markers import list_digests
 from fairlead.types import (

@@ -12,12 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fairlead.data.formats.turns import as_turns
-from fairlead.data.history import History
-from fairlead.data.lazy import select
 from fairlead.data.rendering.templates import render_turns
 from fairlead.data.sources import Counts
-from fairlead.data.splits import keyed_hash
-from fairlead.data.variants import identify_prompts
+from fairlead.data.splitting.history import History
+from fairlead.data.splitting.splits import keyed_hash
+from fairlead.data.splitting.variants import identify_prompts
+from fairlead.data.storage.lazy import select
 from fairlead.errors import DataError
 from fairlead.types import Demonstration, Labelled, Preference, Prompt, Record, Text, list_responses, remove_call_ids
 

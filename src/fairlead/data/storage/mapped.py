@@ -15,9 +15,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from fairlead.data.cache import remove_unused
-from fairlead.data.codec import decode_value, encode_value
-from fairlead.data.lazy import LazyList, concatenate
+from fairlead.data.storage.cache import remove_unused
+from fairlead.data.storage.codec import decode_value, encode_value
+from fairlead.data.storage.lazy import LazyList, concatenate
 from fairlead.errors import describe_error
 from fairlead.utils import messages
 from fairlead.utils.files import acquire, atomic_write

@@ -3,7 +3,7 @@
 # int8 with the reference and reward models sharing the policy's base, and DPO in nf4. The recipes in stack-llama/ have
 # the original settings.
 #
-#   fairlead pipeline stack-llama-tiny data.path=FOLDER_OF_DUMPS data.text=FOLDER_OF_PLAIN_TEXT
+#   fairlead pipeline stack-llama-tiny.yaml data.path=FOLDER_OF_DUMPS data.text=FOLDER_OF_PLAIN_TEXT
 #
 # Data: https://archive.org/details/stackexchange (CC BY-SA), and any folder of .txt files for pretraining.
 # On a few small sites the reward model is at chance level, so a higher score does not mean that people would prefer the

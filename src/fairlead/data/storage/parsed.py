@@ -13,10 +13,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from fairlead.data.cache import read_with_checksum, remove_unused, write_with_checksum
 from fairlead.data.columns.usage import ColumnUse
-from fairlead.data.mapped import MappedStore
 from fairlead.data.sources import Counts, has_revisions
+from fairlead.data.storage.cache import read_with_checksum, remove_unused, write_with_checksum
+from fairlead.data.storage.mapped import MappedStore
 from fairlead.errors import DataError
 from fairlead.images.problems import BROKEN_IMAGE
 from fairlead.utils.files import file_sha256
@@ -66,7 +66,7 @@ def _compute_key(source: object, settings: object) -> str | None:
 
 @cache
 def _hash_parser() -> str:
-    package = Path(__file__).parents[1]
+    package = Path(__file__).parents[2]
     files = sorted(file for name in _PARSER_PACKAGES for file in (package / name).rglob("*.py"))
     return hashlib.sha256(b"".join(map(Path.read_bytes, files))).hexdigest()
 

@@ -6,9 +6,9 @@ import hashlib
 import shutil
 from pathlib import Path
 
-from fairlead.data.cache import cache_folder
 from fairlead.data.prepare import KINDS, MANIFEST, Kind, check_options, prepare
 from fairlead.data.sources.hub import HubId, could_be_hub_id, get_access_hint
+from fairlead.data.storage.cache import cache_folder
 from fairlead.errors import ConfigError, DataError
 from fairlead.utils import messages
 from fairlead.utils.files import acquire

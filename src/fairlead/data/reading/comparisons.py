@@ -16,10 +16,10 @@ from fairlead.data.formats.choices import CHOICE_PROMPTS, VERDICTS
 from fairlead.data.formats.prompts import assemble_prompt, read_question
 from fairlead.data.formats.responses import split_responses
 from fairlead.data.formats.turns import read_response_turns, read_tools
-from fairlead.data.label_audit import LabelAudit
-from fairlead.data.records import load_records
+from fairlead.data.reading.label_audit import LabelAudit
+from fairlead.data.reading.records import load_records
+from fairlead.data.reading.row_parser import normalise_row
 from fairlead.data.rendering.templates import render_turns
-from fairlead.data.row_parser import normalise_row
 from fairlead.data.sources import Counts, Dropped, Row, read_source
 from fairlead.errors import DataError
 from fairlead.images.rows import insert_images, read_columns, require_images

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fairlead.data.pack import group_step_items, micro_batches
+from fairlead.data.batching.pack import group_step_items, micro_batches
 from fairlead.ops.sampling import keyed_uniform, stream_key
 from fairlead.types import SourceOutline, TokenBatch
 

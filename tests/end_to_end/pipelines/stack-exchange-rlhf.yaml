@@ -1,8 +1,8 @@
 # StackLLaMA (Beeching et al. 2023) with DistilGPT2: packed SFT with LoRA on an 8-bit base model, a merge, a reward
 # model that is compared with the length and TF-IDF baselines, and PPO on the 8-bit merged model.
 #
-#   fairlead pipeline stack-exchange-rlhf                   # downloads the data
-#   fairlead pipeline stack-exchange-rlhf data.path=FOLDER_OF_DUMPS
+#   fairlead pipeline stack-exchange-rlhf.yaml                   # downloads the data
+#   fairlead pipeline stack-exchange-rlhf.yaml data.path=FOLDER_OF_DUMPS
 #
 # Data: the dumps of small Stack Exchange sites (CC BY-SA).
 # This variant has no safeguards, and exploits its reward. Prefer walkthrough/stackllama-135m (docs/walkthroughs/stackllama.md).

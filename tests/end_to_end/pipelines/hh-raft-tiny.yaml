@@ -2,7 +2,7 @@
 # sampling and monitors them with a second reward model. It also deliberately reproduces the '#' reward exploit that the
 # RAFT authors reported, once without and once with the filter that prevents it.
 #
-#   fairlead pipeline hh-raft-tiny data.path=harmless-base/test.jsonl.gz data.text=FOLDER_OF_PLAIN_TEXT
+#   fairlead pipeline hh-raft-tiny.yaml data.path=harmless-base/test.jsonl.gz data.text=FOLDER_OF_PLAIN_TEXT
 #
 # Data: harmless-base/test.jsonl.gz from Anthropic/hh-rlhf (MIT), which contains offensive text, and any folder of .txt
 # files for pretraining. The settings suit 1,600 transcripts and 6.5 MB of plain text.

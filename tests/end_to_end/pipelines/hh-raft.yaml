@@ -1,8 +1,8 @@
 # RAFT (Dong et al. 2023) with DistilGPT2 on HH-RLHF: SFT, a reward model, and rounds that fine-tune on the best of
 # eight responses to each prompt. RAFT runs twice, without and with the filters that stop the source's '#' exploit.
 #
-#   fairlead pipeline hh-raft                               # downloads the data
-#   fairlead pipeline hh-raft data.path=FOLDER_OR_FILE
+#   fairlead pipeline hh-raft.yaml                               # downloads the data
+#   fairlead pipeline hh-raft.yaml data.path=FOLDER_OR_FILE
 #
 # Data: harmless-base/test.jsonl.gz of Anthropic/hh-rlhf (MIT), which contains offensive text.
 # This variant has no safeguards, and learns evasive responses. Prefer walkthrough/raft-135m (docs/walkthroughs/raft.md).

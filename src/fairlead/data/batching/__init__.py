@@ -1,0 +1,1 @@
+"""Lays out token rows, and divides them into steps and micro-batches."""

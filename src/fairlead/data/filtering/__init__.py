@@ -1,0 +1,1 @@
+"""Removes records before training."""

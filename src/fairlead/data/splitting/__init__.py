@@ -1,0 +1,1 @@
+"""Decides which prompts are held out."""

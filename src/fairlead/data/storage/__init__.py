@@ -1,0 +1,1 @@
+"""Keeps records and tokens on disk, in memory-mapped files and in the user's cache."""
