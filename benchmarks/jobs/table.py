@@ -63,4 +63,5 @@ def format_details(result: Result) -> str:
 
 if __name__ == "__main__":
     print("\n\n".join(table(read("jobs")) for table in (format_headline, format_details)))
-    print("", *(table(read("arena")) for table in (arena.format_headline, arena.format_trials)), sep="\n\n")
+    arena_tables = (arena.format_readme, arena.format_headline, arena.format_trials)
+    print("", *(table(read("arena")) for table in arena_tables), sep="\n\n")

@@ -43,5 +43,5 @@ def test_the_template_share_counts_the_most_common_first_word():
 def test_the_pages_show_the_committed_results():
     result = read("arena")
     assert table.format_trials(result) in (RESULTS.parent / "methods" / "arena.md").read_text("utf-8")
-    for page in ("README.md", "docs/guides/align.md"):
-        assert table.format_headline(result) in (RESULTS.parents[1] / page).read_text("utf-8")
+    assert table.format_headline(result) in (RESULTS.parents[1] / "docs/guides/align.md").read_text("utf-8")
+    assert table.format_readme(result) in (RESULTS.parents[1] / "README.md").read_text("utf-8")

@@ -8,7 +8,7 @@ from benchmarks.common.tables import RESULTS, TABLES, read
 
 METHODS = RESULTS.parent / "methods"
 PAGES = {
-    "stackllama": "../../docs/walkthroughs/stackllama.md",
+    "stackllama": "walkthroughs.md",
     "verdict": "verdict.md",
     "agents": "features.md",
     "half-precision": "precision.md",

@@ -10,6 +10,8 @@ from benchmarks.jobs.arena.routes import BEFORE, ROUTES, TRL_ROUTES
 from benchmarks.jobs.arena.tasks import TASKS
 
 SINGLE_ROUTES = [route for route in ROUTES if route not in ("default", *TRL_ROUTES)]
+README_TASKS = ("records", "terse", "brevity", "pleasant")
+"""A form, a right answer, a task on which TRL is better, and a preference about content."""
 
 
 def select_trials(result: Result, task: str, route: str) -> list[Result]:
@@ -46,6 +48,15 @@ def format_headline(result: Result) -> str:
             noise = f", {100 * task.flipped:.0f} % flipped" if task.flipped else ""
             rows.append([task.goal, size + noise, *(format_best(result, name, routes) for routes in columns.values())])
     return format_table(("goal", "file", *columns), rows)
+
+
+def format_readme(result: Result) -> str:
+    """Return a few rows of the headline, without the names of routes."""
+    rows = []
+    for name in README_TASKS:
+        cells = [format_best(result, name, routes) for routes in ([BEFORE], ["default"], TRL_ROUTES)]
+        rows.append([TASKS[name].goal, *(cell.partition(" (")[0] for cell in cells)])
+    return format_table(("goal", "before", "`align`", "TRL"), rows)
 
 
 def format_trials(result: Result) -> str:
