@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fairlead.results.diagnostics.damage import GREEDY, SCORED, SCORED_DEFECTS
+from fairlead.results.diagnostics.damage import GREEDY, SCORED
 
 Row = dict[str, Any]
 
@@ -24,5 +24,5 @@ def shorten_record(record: Mapping[str, Any], first_look: int, num_looks: Mappin
 
 
 def _remove_scores(response: Row) -> Row:
-    defects = {name: severity for name, severity in response["defects"].items() if name not in SCORED_DEFECTS}
+    defects = {name: severity for name, severity in response["defects"].items() if name != "off_topic"}
     return response | {"defects": defects}
