@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fairlead.run.train import train as train
     from fairlead.types import Algorithm as Algorithm
 
-__version__ = "0.6.0"
+__version__ = "0.7.0.dev0"
 
 _HOMES = {
     "Algorithm": "fairlead.types",
