@@ -30,7 +30,9 @@ def ask_like(model: EvaluatedRun, others: Sequence[EvaluatedRun]) -> EvaluatedRu
         return model
 
     run = descendant or runs[0]
-    template = run.template if descendant and supports_template(model.tokenizer, run.template) else model.template
+    template = model.template
+    if descendant and supports_template(model.tokenizer, run.template):
+        template = run.template
     if descendant or not model.renderer().system_prompt:
         set_system_prompt(model.tokenizer, run.renderer().system_prompt)
     if size := run.tokenizer.init_kwargs.get(SIZE_KEY):

@@ -69,9 +69,12 @@ class Prompting:
         folder = recipe.data.image_folder
         data = recipe.data.model_copy(update={"image_folder": folder and resolve_recipe_path(directory.path, folder)})
 
-        stored = {} if recipe.settings is None else recipe.settings.model_dump(include={*ResponseSettings.model_fields})
-        if limit := _read_raised_limit(directory):
-            stored["max_new_tokens"] = limit
+        stored: dict[str, Any] = {}
+        if recipe.settings is not None:
+            stored = recipe.settings.model_dump(include={*ResponseSettings.model_fields})
+        raised_limit = _read_raised_limit(directory)
+        if raised_limit:
+            stored["max_new_tokens"] = raised_limit
 
         inputs = directory.read_manifest().get("inputs") or {}
         unavailable = tuple(
@@ -79,7 +82,9 @@ class Prompting:
             for name in PLAYERS
             if inputs.get(name, {}).get("path") == IN_MEMORY or (stored.get(name) and not imports_code)
         )
-        responses = ResponseSettings(**_remove_players(stored) if unavailable else stored)
+        if unavailable:  # An episode with only some of its tools would be another task.
+            stored = _remove_players(stored)
+        responses = ResponseSettings(**stored)
 
         measured = read_record(directory.path)  # `fairlead check` may have applied another metric than the recipe's.
         metric = recipe.train.metric if measured is None else measured["source"]
@@ -94,20 +99,25 @@ class Prompting:
         if not settings:
             return self
         given = frozenset(map(_find_setting, settings))
-        own = {key if key.startswith(("data.", METRIC)) else f"responses.{key}": settings[key] for key in settings}
+
+        # The settings are validated as a recipe, whose algorithm's section holds those of the responses.
+        own = {_add_section(key): value for key, value in settings.items()}
         parsed = load_recipe({"algorithm": "responses"}, own, settings_of=lambda name: (name, ResponseSettings)).recipe
 
         data = {name: getattr(parsed.data, name) for name in (*READING, *RENDERING) if f"data.{name}" in given}
         data["chat_template_kwargs"] = self.data.chat_template_kwargs | parsed.data.chat_template_kwargs
         responses = self.responses.model_dump()
-        has_players = not given.isdisjoint(PLAYERS)
-        responses = _remove_players(responses) if has_players else responses
+        unavailable = self.unavailable
+        if not given.isdisjoint(PLAYERS):
+            responses = _remove_players(responses)
+            unavailable = ()
+
         return replace(
             self,
             data=self.data.model_copy(update=data),
             responses=ResponseSettings(**responses | parsed.settings.model_dump(include=set(given))),
             metric=parsed.train.metric if METRIC in given else self.metric,
-            unavailable=() if has_players else self.unavailable,
+            unavailable=unavailable,
             given=self.given | given,
         )
 
@@ -133,13 +143,15 @@ class Prompting:
 
     def create_toolbox(self, objects: Mapping[str, Any] = {}) -> Toolbox | None:
         """Import the tools, the environment or the agent. Python ``objects`` replace all of the run's."""
-        settings = ResponseSettings(**_remove_players(self.responses.model_dump())) if objects else self.responses
-        if self.unavailable and not objects:
+        settings = self.responses
+        if objects:
+            settings = ResponseSettings(**_remove_players(settings.model_dump()))
+        elif self.unavailable:
             messages.warn(
                 f"warning: the run was trained with {' and '.join(self.unavailable)}, which the model does not get "
                 "here; pass the same again to play episodes"
             )
-        elif self.players and not objects and self.given.isdisjoint(PLAYERS):
+        elif self.players and self.given.isdisjoint(PLAYERS):
             described = ", ".join(f"{name}={json.dumps(value)}" for name, value in self.players.items())
             messages.log(f"playing episodes as in training, with {described}; the setting tools=[] turns that off")
         return create_toolbox(Recipe(algorithm="responses", settings=settings), objects)
@@ -161,6 +173,12 @@ def _find_setting(key: str) -> str:
     if not is_setting(key):
         raise ConfigError(f"{key} is not a setting of evaluate and compare", hint=suggest(key, SETTINGS))
     return next(setting for setting in SETTINGS if f"{key}.".startswith(f"{setting}."))
+
+
+def _add_section(key: str) -> str:
+    if key.startswith(("data.", METRIC)):
+        return key
+    return f"responses.{key}"
 
 
 def _remove_players(settings: Mapping[str, Any]) -> dict[str, Any]:

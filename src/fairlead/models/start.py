@@ -68,12 +68,16 @@ def load_base(
     prepare_model = partial(prepare, way=section.attention, kernel=section.kernels, place=place, fast_paths=paths)
     if section.scratch is not None:
         return prepare_model(build(section.scratch, tokenizer, seed, dtype), tokenizer, None, device)
+
     warn_if_unusable(section.path or "")
     saved = open_start(section)
     if is_adapter(saved.origin):
         warn_if_untrained(Path(saved.origin))
     start = find_start_adapter(section)
-    origin = saved.origin if start is None else saved.chain[1]
+    origin = saved.origin
+    if start is not None:  # The adapter stays apart, so only its base is loaded here.
+        origin = saved.chain[1]
+
     config = saved.config
     require_supported(config, saved.origin, role)
     if is_encoder(config) and section.quantize is not None:
@@ -91,20 +95,27 @@ def load_base(
                 return mapped
         target = device if place is None else None
         load = partial(load_causal, origin, dtype, target, section.quantize, text_only=text_only, needs_head=needs_head)
-        return share_weights(origin, (dtype, device, section.quantize, text_only), load) if shared else load()
+        if shared:
+            return share_weights(origin, (dtype, device, section.quantize, text_only), load)
+        return load()
 
     model = read(dtype)
+
+    # Whether a model overflows in float16 shows only once it is loaded.
     if tries_float16(section, device):
         with stream_layers(model, None if is_encoder(config) else place):
             is_safe = paths.check("float16", partial(check_float16, model, tokenizer))
         if not is_safe and dtype == torch.float16:
             del model
             release_memory()
-            model = read(dtype := torch.float32)
+            dtype = torch.float32
+            model = read(dtype)
+
     if is_adapter(saved.origin) and model.can_generate():  # transformers has read only the settings of the base.
         model.generation_config = model.generation_config.from_dict(dict(saved.generation_config))
     place = ShardTarget(device, dtype) if in_shards else None
     base = prepare_model(model, tokenizer, template, device, added=section.add_tokens, seed=seed, place=place)
+
     if quantize.is_mxfp4(config) or fp8.is_fp8(quantize.get_stored_quantisation(config)):
         kind = "MXFP4" if quantize.is_mxfp4(config) else "FP8"
         base = replace(base, notes=(*base.notes, f"the {kind} weights were dequantised to {str(dtype)[6:]}"))
@@ -121,7 +132,9 @@ def _read_for_shards(
 ) -> Any | None:
     """Return the model with its weights mapped from files, or None if it must be loaded into memory."""
     if is_adapter(origin):
-        return read_merged(origin, target, paths, **options) if section.quantize is None else None
+        if section.quantize is not None:
+            return None
+        return read_merged(origin, target, paths, **options)
 
     # `Placement` quantises the weights later. A checkpoint that is quantised already must match the recipe.
     stored = quantize.get_stored_quantisation(config)

@@ -26,7 +26,13 @@ def count_votes(votes: Iterable[tuple[str, str | None]], model: str) -> Tally:
     """
     leads = Counter[str]()
     for prompt, winner in votes:
-        leads[prompt] += 0 if winner is None else 1 if winner == model else -1
+        if winner is None:
+            leads[prompt] += 0  # A prompt that has only ties must still be counted.
+        elif winner == model:
+            leads[prompt] += 1
+        else:
+            leads[prompt] -= 1
 
-    wins, losses = sum(lead > 0 for lead in leads.values()), sum(lead < 0 for lead in leads.values())
+    wins = sum(lead > 0 for lead in leads.values())
+    losses = sum(lead < 0 for lead in leads.values())
     return Tally(decide_votes(wins, losses), wins, losses, len(leads) - wins - losses)

@@ -62,7 +62,9 @@ class JoinedWeights:
 
 def get_weight_shape(layer: Any) -> tuple[int, int]:
     """Return the numbers of outputs and inputs of a linear layer, however it stores its weight."""
-    return (layer.nf, layer.nx) if type(layer).__name__ == "Conv1D" else (layer.out_features, layer.in_features)
+    if type(layer).__name__ == "Conv1D":
+        return layer.nf, layer.nx
+    return layer.out_features, layer.in_features
 
 
 def _are_adjacent(weights: Sequence[Tensor]) -> bool:

@@ -102,7 +102,9 @@ class _Check:
         """Compare the change that the layer makes to the hidden states, and its gradients."""
         kwargs = dict(kwargs)
         hidden, *others = args or [kwargs.pop("hidden_states")]
-        plain_kwargs = kwargs | {"forest": replace(kwargs["forest"], way="sdpa")} if "forest" in kwargs else kwargs
+        plain_kwargs = dict(kwargs)
+        if "forest" in kwargs:
+            plain_kwargs["forest"] = replace(kwargs["forest"], way="sdpa")
         direction = torch.randn(hidden.shape, generator=torch.Generator().manual_seed(0)).to(hidden.device)
 
         def differentiate(compute: Callable[..., Any], arguments: Mapping[str, Any]) -> list[Tensor]:

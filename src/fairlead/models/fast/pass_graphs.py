@@ -166,7 +166,9 @@ class PassGraphs:
         if addresses != self._addresses:
             self.release()
             self._addresses = addresses
-        return list(dict.fromkeys(each for each in tensors if each.requires_grad)) if torch.is_grad_enabled() else []
+        if not torch.is_grad_enabled():
+            return []
+        return list(dict.fromkeys(each for each in tensors if each.requires_grad))
 
     def _capture(self, compute: Compute, inputs: PaddedBatch, weights: Sequence[nn.Parameter]) -> _Capture:
         # Autograd ties a weight to the stream on which it was first used, and that is not the stream of the capture.

@@ -79,7 +79,9 @@ class GenerationSettings:
 
         settings = cls(1.0, max_new_tokens=config.get("max_new_tokens"), differences=tuple(differences))
         settings = settings.override(config)
-        return settings if config.get("do_sample") or implies_sampling else replace(settings, temperature=0.0)
+        if config.get("do_sample") or implies_sampling:
+            return settings
+        return replace(settings, temperature=0.0)
 
     def override(self, given: Mapping[str, Any]) -> Self:
         """Return these settings with the values of a request. Other keys of ``given`` are ignored."""

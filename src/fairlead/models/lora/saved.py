@@ -101,9 +101,13 @@ def _list_unsupported(config: Mapping[str, Any]) -> list[str]:
     unsupported = [key for key in config if config[key] and key in UNSUPPORTED_OPTIONS]
     if has_fused_patterns(config):
         unsupported = [key for key in unsupported if key not in ("rank_pattern", "alpha_pattern")]
-    unsupported += ["bias"] if config.get("bias", "none") != "none" else []
-    unsupported += ["use_rslora with use_dora"] if config.get("use_rslora") and config.get("use_dora") else []
-    if (initialisation := config.get("init_lora_weights", True)) not in PLAIN_INITIALISATIONS:
+    if config.get("bias", "none") != "none":
+        unsupported.append("bias")
+    if config.get("use_rslora") and config.get("use_dora"):
+        unsupported.append("use_rslora with use_dora")
+
+    initialisation = config.get("init_lora_weights", True)
+    if initialisation not in PLAIN_INITIALISATIONS:
         unsupported.append(f"init_lora_weights={initialisation}")
     return unsupported
 
@@ -113,7 +117,8 @@ def read_adapter_settings(folder: Path) -> AdapterSection:
     config = _read_config(folder)
     weights = read_adapter_weights(folder)
     unsupported = _list_unsupported(config)
-    unsupported += ["LoRA on the embeddings"] if any(".lora_embedding_" in key for key in weights) else []
+    if any(".lora_embedding_" in key for key in weights):
+        unsupported.append("LoRA on the embeddings")
     if unsupported:
         raise ModelError(
             f"cannot continue the adapter {folder}, which uses {', '.join(unsupported)}",

@@ -33,19 +33,24 @@ def describe_stages(home: Path, summary: Mapping[str, Any], names: Iterable[str]
         if name in omissions or stored.get("status") == "omitted":
             return StageOutcome("Omitted", as_text(omissions.get(name)))
 
+        decision = as_text(stored.get("decision")) or _read_decision(home / name)
+        outcome, _, reason = decision.partition(". ")
+
         # A stage is "kept" if it is better than its own start, which does not make its model the result.
-        outcome, _, reason = (as_text(stored.get("decision")) or _read_decision(home / name)).partition(". ")
+        rewording: dict[str, str] = {}
         if "model_stage" not in summary:
             model = ""
-            outcome = "kept so far" if outcome == KEPT else outcome
+            rewording = {KEPT: "kept so far"}
         elif name == delivered:
             model = "Delivered after a repair" if summary.get("repaired") else "Delivered"
-            outcome = "set aside at first" if outcome == SET_ASIDE else outcome
+            rewording = {SET_ASIDE: "set aside at first"}
         elif name in successors:
             model = f"Trained further by {successors[name]}"
         else:
             model = "Not delivered"
-            outcome = "better than its start" if outcome == KEPT else outcome
+            rewording = {KEPT: "better than its start"}
+
+        outcome = rewording.get(outcome, outcome)
         return StageOutcome(model, outcome and f"{outcome.capitalize()}. {reason}".strip())
 
     return {name: describe(name) for name in names}
@@ -53,11 +58,14 @@ def describe_stages(home: Path, summary: Mapping[str, Any], names: Iterable[str]
 
 def describe_source(summary: Mapping[str, Any]) -> str:
     """Return where the model of a pipeline comes from, or an empty string for any other run."""
-    if not (stage := summary.get("model_stage")):
+    stage = summary.get("model_stage")
+    if not stage:
         return ""
     if summary.get("untrained"):
         return "your own model, unchanged"
-    return f"the {'repaired ' if summary.get('repaired') else ''}model of the stage {stage}"
+    if summary.get("repaired"):
+        return f"the repaired model of the stage {stage}"
+    return f"the model of the stage {stage}"
 
 
 def find_previous_stage(stage: Path) -> str | None:
@@ -82,7 +90,14 @@ def _find_successors(home: Path, delivered: str) -> dict[str, str]:
 
 def _read_decision(stage: Path) -> str:
     """The summary lists the decisions only when the pipeline has ended, which is after it has written its report."""
-    if not (decision := read_json(stage / ".decision.json")):
+    decision = read_json(stage / ".decision.json")
+    if not decision:
         return ""
-    outcome = KEPT if decision.get("is_better") else SET_ASIDE if decision.get("is_worse") else "no clear gain"
+
+    if decision.get("is_better"):
+        outcome = KEPT
+    elif decision.get("is_worse"):
+        outcome = SET_ASIDE
+    else:
+        outcome = "no clear gain"
     return f"{outcome}. {as_text(decision.get('reason'))}"

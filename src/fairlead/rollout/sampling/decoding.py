@@ -235,7 +235,9 @@ class Decoding:
 
     def _cast_weight(self, weight: Tensor) -> Tensor:
         dtype = self._models.backend.compute_dtype
-        return weight.detach() if weight.dtype == dtype else self._kept.memory.store(weight, weight.detach().to(dtype))
+        if weight.dtype == dtype:
+            return weight.detach()
+        return self._kept.memory.store(weight, weight.detach().to(dtype))
 
 
 def _apply_head(matmul: Matmul, own_forward: Matmul, states: Tensor) -> Tensor:

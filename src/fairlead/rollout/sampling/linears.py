@@ -79,8 +79,14 @@ def join_biases(modules: Sequence[Any], dtype: torch.dtype) -> Tensor | None:
     bases = [get_base(module) for module in modules]
     if all(base.bias is None for base in bases):
         return None
-    zeros = (base.weight.data.new_zeros(get_weight_shape(base)[0], dtype=dtype) for base in bases)
-    parts = [none if base.bias is None else base.bias.to(dtype) for base, none in zip(bases, zeros, strict=True)]
+
+    parts: list[Tensor] = []
+    for base in bases:
+        if base.bias is None:
+            num_outputs, _ = get_weight_shape(base)
+            parts.append(base.weight.data.new_zeros(num_outputs, dtype=dtype))
+        else:
+            parts.append(base.bias.to(dtype))
     return torch.cat(parts)
 
 

@@ -39,7 +39,9 @@ def count_merged_bytes(models: Models, total_memory: int) -> int:
 
     network = models.causal
     head = network.get_output_embeddings()
-    skipped = {part for name, part in network.named_modules() if "lora_" in name} | set(head.modules() if head else ())
+    skipped = {part for name, part in network.named_modules() if "lora_" in name}
+    if head is not None:
+        skipped.update(head.modules())
     bases = {get_base(module) for module in network.modules() if is_linear(module) and module not in skipped}
     size = models.backend.compute_dtype.itemsize * sum(torch.Size(get_weight_shape(base)).numel() for base in bases)
     return size if size <= MAX_MERGED_SHARE * total_memory else 0

@@ -186,7 +186,8 @@ def _check_rendering(recipe: Recipe, setup: RunSetup, renderer: Renderer, record
         setup.say(messages.WarningText(line))
     if setup.inputs.splits or has_agent(recipe, setup.inputs):
         return
-    if not setup.manifest and (example := describe_example(renderer, records)):
+    example = None if setup.manifest else describe_example(renderer, records)
+    if example:
         setup.say(messages.RoutineText(f"the model sees a row as {example}"))
     if setup.algorithm.record(recipe.settings) is not Prompt:
         check_trainable(renderer, records)
@@ -202,7 +203,8 @@ def fit_to_memory(data: RunData, setup: RunSetup, paths: FastPaths) -> MemoryFit
         tokenizer=data.tokenizer,
         num_ranks=setup.num_ranks,
     )
-    if (planned := setup.planned) is not None:
+    planned = setup.planned
+    if planned is not None:
         forecast_run = partial(forecast_run, gpu=planned.gpu_bytes, untrained_models=planned.untrained_models)
     planner = MemoryPlanner(forecast_run, setup.algorithm, data.records, paths, setup.describe_change, setup.num_ranks)
 
@@ -217,6 +219,8 @@ def fit_to_memory(data: RunData, setup: RunSetup, paths: FastPaths) -> MemoryFit
             setup.say(f"the run does not fit on one device, so it is sharded over {setup.num_ranks} (train.shard=full)")
             longest, *shorter_recipes = (replace_chosen(each, {"train.shard": "full"}) for each in data.recipes)
             recipe, renderer = complete(longest)
+
+        # A shorter limit loses text, so it is taken only if the length is what keeps the run from fitting.
         for shorter in shorter_recipes:
             _, plan = planner.forecast(recipe, renderer)
             would_shortening_help = plan is not None and plan.min_peak_bytes <= plan.free < plan.peak_bytes

@@ -51,11 +51,17 @@ def _describe_hardware(plan: StagePlan, hardware: Hardware) -> str:
 def _format_row(plan: StagePlan) -> tuple[str, ...]:
     name = plan.name + (OPTIONAL_MARK if plan.is_optional else "")
     length = f"{plan.recipe.data.max_length:,}"
-    memory = ("at most " if is_upper_bound(plan.memory) else "") + format_bytes(plan.memory.peak_bytes)
-    if (work := plan.work) is None:
+    memory = format_bytes(plan.memory.peak_bytes)
+    if is_upper_bound(plan.memory):
+        memory = f"at most {memory}"
+
+    work = plan.work
+    if work is None:
         return name, "", "", length, memory, "", ""
 
-    tokens = ("up to " if Job(plan.recipe).is_online else "") + _format_count(work.num_tokens)
+    tokens = _format_count(work.num_tokens)
+    if Job(plan.recipe).is_online:  # Its responses are counted at their length limit.
+        tokens = f"up to {tokens}"
     return name, f"{work.num_steps:,}", tokens, length, memory, format_bytes(work.disk_bytes), _format_time([work])
 
 
@@ -81,7 +87,10 @@ def _sum_up(plans: Sequence[StagePlan]) -> list[str]:
         lines.append(f"all stages: {', and '.join(filter(None, [_format_time(works), disk]))}")
     if any(plan.is_optional for plan in plans):
         time = _format_time(certain) if len(works) == len(plans) else ""
-        lines.append(f"{OPTIONAL_MARK} may be omitted" + (f"; the other stages take {time}" if time else ""))
+        footnote = f"{OPTIONAL_MARK} may be omitted"
+        if time:
+            footnote += f"; the other stages take {time}"
+        lines.append(footnote)
     return lines
 
 
@@ -105,6 +114,7 @@ def _explain_time(plans: Sequence[StagePlan]) -> list[str]:
 
     shares = f"{SLOW.matmul_share:.0%} to {FAST.matmul_share:.0%}"
     text = f"The times assume that matmuls reach {shares} of the card's peak, which has not been measured."
-    if uncounted := dict.fromkeys(part for plan in plans for part in list_uncounted(Job(plan.recipe))):
+    uncounted = dict.fromkeys(part for plan in plans for part in list_uncounted(Job(plan.recipe)))
+    if uncounted:
         text += f" They leave out {' and '.join(uncounted)}."
     return [text]
