@@ -86,10 +86,12 @@ def verdict(result: Result) -> str:
 
 def verdict_tests(result: Result) -> str:
     """Group the tests of the responses by the number of damaged checkpoints that only they find."""
+    from fairlead.results.diagnostics.defects import DESCRIPTIONS
+
     runs = result["cases"]
     num_missed = sum(result[part]["damaged, called improved or undamaged"] for part in ("tuning", "set_aside"))
     by_count: dict[int, list[str]] = {}
-    for defect in sorted(runs[0]["missed_without"]):
+    for defect in sorted(runs[0]["missed_without"].keys() & DESCRIPTIONS):
         count = sum(run["missed_without"][defect] for run in runs) - num_missed
         by_count.setdefault(count, []).append(f"`{defect}`")
     rows = [(", ".join(defects), str(count)) for count, defects in sorted(by_count.items(), reverse=True)]

@@ -46,8 +46,9 @@ def test_memory_compares_the_printed_forecast_with_the_highest_logged_peak(tmp_p
 )
 def test_a_page_shows_the_stored_results(name, stages):
     page = (PAGES / f"{name}.md").read_text("utf-8")
+    ablations = (RESULTS.parent / "methods" / "walkthroughs.md").read_text("utf-8")
     for case in read_json(RESULTS / f"walkthrough-{name}-tables.json")["cases"]:
-        assert format_case(case) in page
+        assert format_case(case) in page + ablations
     runs = read_json(RESULTS / f"walkthrough-{name}.json")["cases"]
     assert [run["run"] for run in runs if run["run"] in stages and format_heldout(run) in page] == stages
     assert any(format_responses(run) in page for run in runs if run["responses"])

@@ -350,7 +350,7 @@ def test_an_exception_in_a_reward_is_reported_with_the_name_of_the_reward(
         (["train", "latin.yaml"], 2, ["latin.yaml: not UTF-8 (byte 14)", "hint: save the file as UTF-8"]),
         (["train", "torn.yaml"], 2, ["torn.yaml:2: not valid YAML"]),
         (["pipeline", "raft-tinny"], 2, ["no pipeline 'raft-tinny'", "hint: did you mean 'raft-tiny'?"]),
-        (["pipeline", "raft-tiny"], 2, ["needs data.path, which is not set", "hint: add data.path=FILE"]),
+        (["pipeline", "imdb-sentiment"], 2, ["needs data.path, which is not set", "hint: add data.path=FILE"]),
         (["resume", "folder"], 7, ["folder is not a run: it has no recipe.yaml", "hint: "]),
         (["evaluate", "folder"], 4, ["folder contains no model", "hint: "]),
         (["evaluate", "nowhere"], 7, ["nowhere is not a run", "hint: "]),

@@ -225,8 +225,9 @@ def test_the_architecture_page_names_every_package() -> None:
     assert [name for name in sorted(packages) if not re.search(rf"\b{name}\b", page)] == []
 
 
-def test_the_readmes_table_lists_the_registry() -> None:
-    section = (ROOT / "README.md").read_text("utf-8").partition("## Algorithms")[2].partition("\n## ")[0]
+def test_the_table_of_algorithms_lists_the_registry() -> None:
+    assert f"[{len(REGISTRY)} algorithms]" in (ROOT / "README.md").read_text("utf-8")
+    section = (ROOT / "docs/guides/choose.md").read_text("utf-8").partition("## All algorithms")[2]
     listed = re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)
     assert sorted(listed) == sorted(REGISTRY)
 

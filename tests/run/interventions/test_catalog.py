@@ -55,7 +55,7 @@ def test_a_function_a_rule_a_server_or_a_judge_is_optimised_as_written(recipe, r
         ("dpo", {"optim.kl_budget": 8}, ["preferred_likelihood", "kl_steering"]),
         ("dpo", {"dpo.loss": {"sigmoid": 1, "sft": 1}}, []),
         ("kto", {"optim.learning_rate": 1e-4}, ["preferred_likelihood"]),
-        ("ppo", {"ppo.reward": "runs/reward"}, [*CORRECTIONS, *STEERED]),
+        ("ppo", {"ppo.reward": "runs/reward"}, [*CORRECTIONS, *STEERED, "stop_when_overoptimised"]),
         ("ppo", {"ppo.reward": ["runs/reward", JUDGE]}, ["reward_bound", *STEERED]),
         ("ppo", {"ppo.reward": ["runs/reward", "rule:length"]}, ["reward_bound", *STEERED]),
         ("grpo", {}, STEERED),

@@ -40,7 +40,7 @@ def write_prose(first, length=8):
 
 
 def build_example(tokens, finished, dependence):
-    return ParsedResponse(tokens, finished, (8, 9, 10), DIGITS, dependence=dependence, logprobs=[0.0] * len(tokens))
+    return ParsedResponse(tokens, finished, (8, 9, 10), DIGITS, dependence=dependence)
 
 
 def build_start(chosen):
