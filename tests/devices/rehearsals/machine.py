@@ -77,7 +77,7 @@ def imitate(machine, patch):
     patch.setattr(saved, "read_adapter_settings", read_settings)
     patch.setattr(adapters, "_load_weights", lambda *args: is_planning() or load_weights(*args))
     patch.setattr("fairlead.models.roles.role_layout.read_adapter_score", read_score)
-    for module in ("run.memory.meta", "run.loading.build", "run.arguments"):
+    for module in ("run.memory.meta", "run.loading.preparation", "run.arguments"):
         patch.setattr(f"fairlead.{module}.copy_config", read_published_config)
     patch.setattr(plan, "pick_device", lambda _: meta.META)
     patch.setattr(

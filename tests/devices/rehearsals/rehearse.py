@@ -18,7 +18,7 @@ from fairlead.apps import cli
 from fairlead.config import Recipe
 from fairlead.models import image_inputs
 from fairlead.models.lora.plain_peft import hide_spurious_warnings
-from fairlead.run.loading import build, disk, length_limit, preparation
+from fairlead.run.loading import disk, length_limit, preparation
 from fairlead.run.loading.memory_planner import MemoryPlanner
 from fairlead.run.loop.callbacks import Callbacks
 from fairlead.run.memory import sizes
@@ -126,9 +126,8 @@ def set_up(job, patch, num_rows):
         patch.setenv("SAMPLERS", FakeVllm("model/shrunken").url)
     if job.machine.num_gpus > 1:
         forecast = preparation.forecast
-        patch.setattr(
-            build, "forecast", lambda *args, **kwargs: forecast(*args, **kwargs | {"num_ranks": job.machine.num_gpus})
-        )
+        num_ranks = {"num_ranks": job.machine.num_gpus}
+        patch.setattr(preparation, "forecast", lambda *args, **kwargs: forecast(*args, **kwargs | num_ranks))
 
     apply = MemoryPlanner.apply
     patch.setattr(MemoryPlanner, "apply", lambda planner, stage: PLANNERS.append(planner) or apply(planner, stage))

@@ -60,8 +60,10 @@ def test_a_candidate_that_is_no_better_than_the_start_is_passed_over(gain):
     assert select(Evidence(3, 3, gains=(0, 1, 2, gain, 4)), LAST, WAY_BACK).candidate == Candidate(2)
 
 
-@pytest.mark.parametrize(("gains", "step"), [((0, 1, 3, 2, 1), 4), ((0, 1, 3, 2, 0), 3), ((0, 1, 0, -1, -2), 1)])
-def test_undamaged_last_weights_are_left_only_if_they_are_no_better_than_the_start(gains, step):
+@pytest.mark.parametrize(
+    ("gains", "step"), [((0, 1, 3, 2, 1), 2), ((0, 1, 2, 3, 3), 4), ((0, 1, 3, 2, 0), 3), ((0, 1, 0, -1, -2), 1)]
+)
+def test_undamaged_last_weights_are_left_only_for_a_better_objective(gains, step):
     assert select(Evidence(gains=gains), LAST, WAY_BACK).candidate.step == step
 
 

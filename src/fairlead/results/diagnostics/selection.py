@@ -120,7 +120,11 @@ def select(
     elif _has_no_gain(evidence, last) or (check is not None and check.judged_result is Result.WORSE):
         reason = "no better"
     else:
-        return Selection(last, "", checks)
+        # A run can lose most of its gain, and still end above its start.
+        reason = "no better"
+        alternatives = _list_peaks(evidence, last, alternatives)
+        if not alternatives:
+            return Selection(last, "", checks)
 
     for candidate in alternatives:
         # The everyday requests come first, because they are short and need no scoring.
@@ -137,6 +141,16 @@ def select(
         if _is_clean(checks[candidate]):
             return Selection(candidate, reason, checks)
     return Selection(last, reason, checks)
+
+
+def _list_peaks(evidence: Evidence, last: Candidate, alternatives: Sequence[Candidate]) -> list[Candidate]:
+    """Return the earlier steps whose objective is measurably better than that of all later ones, the best first."""
+    peaks = [last]
+    for candidate in alternatives:
+        is_earlier = candidate.step < last.step
+        if is_earlier and judge_rows(evidence.evaluate(peaks[0]), evidence.evaluate(candidate)) is Result.IMPROVED:
+            peaks.insert(0, candidate)
+    return peaks[:-1]
 
 
 def _has_no_gain(evidence: Evidence, candidate: Candidate) -> bool:
