@@ -42,6 +42,7 @@ def test_the_template_share_counts_the_most_common_first_word():
 
 def test_the_pages_show_the_committed_results():
     result = read("arena")
-    assert table.format_trials(result) in (RESULTS.parent / "methods" / "arena.md").read_text("utf-8")
+    for trials in (result, read("arena-later")):
+        assert table.format_trials(trials) in (RESULTS.parent / "methods" / "arena.md").read_text("utf-8")
     assert table.format_headline(result) in (RESULTS.parents[1] / "docs/guides/align.md").read_text("utf-8")
     assert table.format_readme(result) in (RESULTS.parents[1] / "README.md").read_text("utf-8")

@@ -3,8 +3,10 @@
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
+import time
 import tomllib
 from pathlib import Path
 
@@ -47,11 +49,17 @@ def test_the_guide_for_a_rented_gpu_leads_from_a_plan_to_a_served_model(chat_mod
     assert result.returncode == 0, result.stderr
     assert "on one H100" in result.stdout
 
-    # Port 0 is any free one, which the server then names.
-    command = [*serve.split(), "--port", "0"]
-    with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as server:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    with subprocess.Popen([*serve.split(), "--port", str(port)], cwd=tmp_path, env=environment) as server:
         try:
-            url = next(found[0] for line in server.stderr if (found := re.search(r"http://\S+/v1", line)))
-            assert httpx.get(f"{url}/models", trust_env=False).json()["data"]
+            while server.poll() is None and not is_listening(port):
+                time.sleep(0.5)
+            assert httpx.get(f"http://127.0.0.1:{port}/v1/models", trust_env=False, timeout=120).json()["data"]
         finally:
             server.terminate()
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

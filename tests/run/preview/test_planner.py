@@ -73,7 +73,8 @@ def test_the_plan_has_the_lengths_steps_and_memory_savers_of_the_real_run(algori
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["sft", "dpo", "reward", "grpo"])
 def test_long_responses_raise_the_limit_and_need_the_same_savers(algorithm, monkeypatch):
-    monkeypatch.setattr(sizes, "read_available_memory", lambda _: (9 * 10**6,) * 2)
+    free_bytes = 7 * 10**6 if algorithm == "reward" else 9 * 10**6  # A reward model has no logits.
+    monkeypatch.setattr(sizes, "read_available_memory", lambda _: (free_bytes,) * 2)
     write_rows(Path("pairs.jsonl"), lambda _: {"chosen": KIND * 1500, "rejected": COLD}, 40)
     settings = list_settings(algorithm) | {"train.steps": 1}
     settings.pop("train.epochs", None)
