@@ -366,7 +366,7 @@ def test_a_run_that_is_killed_in_each_stage_gives_the_same_result():
     command = [sys.executable, "-m", "fairlead", "align", "model.path=chat", "data.path=rows.jsonl", *arguments]
 
     training = [f"{stage}/checkpoints/step-*2" for stage in ("sft", "dpo", "reward", "ppo")]
-    for pattern in (*training, "result/.comparison/weights-0", "report/.stage.json"):
+    for pattern in (*training, "result/.comparison/*/weights-0", "report/.stage.json"):
         with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
             while not any(Path("runs/align").glob(pattern)):
                 assert process.poll() is None
