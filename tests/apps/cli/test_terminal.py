@@ -10,7 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from fairlead.algorithms import REGISTRY
-from fairlead.apps.cli import app, verbs
+from fairlead.apps.cli import app
+from fairlead.apps.cli.mistakes import refuse_dashes
 from fairlead.config.catalog import GENERIC
 from fairlead.errors import ConfigError
 from fairlead.results.tracking import ProgressLines
@@ -110,4 +111,4 @@ def test_the_reproductions_are_listed_on_request():
 def test_an_option_for_the_model_or_the_data_gets_the_right_spelling(arguments, hint, monkeypatch):
     monkeypatch.setattr("sys.argv", ["fairlead", *arguments])
     with pytest.raises(ConfigError, match=hint):
-        verbs._refuse_dashes()
+        refuse_dashes()

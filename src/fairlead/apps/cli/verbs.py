@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import os
-import re
 import sys
 import time
 from collections.abc import Callable
@@ -20,6 +18,7 @@ from fairlead.apps.cli.align import align, print_pipeline
 from fairlead.apps.cli.demo import demo
 from fairlead.apps.cli.docs import docs, recipes
 from fairlead.apps.cli.finished import RequireGain, check, refuse_without_gain, salvage
+from fairlead.apps.cli.mistakes import refuse_dashes, refuse_ranks
 from fairlead.apps.cli.output import (
     AsJson,
     GpuName,
@@ -54,11 +53,6 @@ app = typer.Typer(
     epilog="Ctrl-C and SIGTERM stop a run after saving a checkpoint, with exit code 130 or 143. Run the same command "
     "to resume.",
 )
-_PATH_OPTIONS = {
-    **dict.fromkeys(("model", "model_name_or_path"), "model.path"),
-    **dict.fromkeys(("data", "dataset", "dataset_name"), "data.path"),
-}
-"""The options with which other toolkits name their inputs, and our settings for those."""
 RecipeName = Annotated[str, typer.Argument(help="A recipe file, or the name of a shipped recipe.")]
 
 
@@ -468,36 +462,6 @@ for _group, _commands in COMMANDS.items():
         app.command(_name, rich_help_panel=_group)(_function)
 
 
-def _refuse_ranks() -> None:
-    command = next(iter(sys.argv[1:]), "")
-    goes_back = any(argument.startswith("at=") for argument in sys.argv)
-    supports_ranks = command in ("train", "resume", "check", "salvage") and not goes_back
-    if int(os.environ.get("WORLD_SIZE", "1")) > 1 and not supports_ranks:
-        raise ConfigError(
-            f"`fairlead {command}` runs in a single process, but was started in {os.environ['WORLD_SIZE']}",
-            hint="torchrun and accelerate are for `fairlead train` and `fairlead resume`; `align` and `pipeline` "
-            "take --ranks",
-        )
-
-
-def _refuse_dashes() -> None:
-    """Explain a setting that is written like another toolkit's option."""
-    command = next(iter(sys.argv[1:]), "")
-    arguments = itertools.takewhile(lambda argument: argument != "--", sys.argv[2:])
-    for argument, following in itertools.pairwise([*arguments, ""]):
-        if not argument.startswith("--"):
-            continue
-        name, _, value = argument.removeprefix("--").partition("=")
-        if command in ("train", "align", "inspect") and name in _PATH_OPTIONS:
-            setting = _PATH_OPTIONS[name]
-            value = value or following
-        elif re.fullmatch(r"\w+[_.][\w.]*", name):  # Our own options contain no underscore or dot.
-            setting = name
-        else:
-            continue
-        raise ConfigError(f"there is no option --{name}", f"settings have no dashes: {setting}={value or 'VALUE'}")
-
-
 def main() -> None:
     """Run the command line. A user's mistake is reported as one message with its own exit code, without a traceback."""
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
@@ -511,8 +475,8 @@ def main() -> None:
         sys.path.append(os.getcwd())
     logging.getLogger("bitsandbytes").setLevel(logging.ERROR)  # It warns about kernels that it could download.
     try:
-        _refuse_ranks()
-        _refuse_dashes()
+        refuse_ranks()
+        refuse_dashes()
         with explain_full_disk():
             app()
     except FairleadError as error:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PlannedMachine:
-    """What a run is planned for if it is not about to start."""
+    """The hardware that a dry run assumes."""
 
     gpu_bytes: int | None
     """The memory of each GPU, or None for this machine."""

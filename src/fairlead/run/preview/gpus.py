@@ -37,7 +37,7 @@ GPUS = (
 
 @dataclass(frozen=True, slots=True)
 class Hardware:
-    """What a run is planned for. Without a card or a size, that is this machine."""
+    """The GPUs of a plan. If neither a card nor a size is given, the plan uses this machine."""
 
     gpu: Gpu | None = None
     gpu_bytes: int | None = None
